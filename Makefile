@@ -12,7 +12,7 @@ PREFIX ?= /usr/local
 PACKAGING := control/daemon/packaging
 # The demo and the test programs need root for namespaces, BPF and cgroups. Cargo itself runs as the calling user,
 # so that the files in target/ are not owned by root.
-SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOME,RUSTUP_HOME,XDG_CACHE_HOME,MESH_BIN,MESH_OTHER_BIN,MESH_DEBIAN_MIRROR,MESH_LONG,MESH_RUNTIME,MESH_LAB_XDP,MESH_LAB_TMPFS,MESH_INGRESS_REPLY,SEED,SEEDS)
+SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOME,RUSTUP_HOME,XDG_CACHE_HOME,MESH_BIN,MESH_OTHER_BIN,MESH_DEBIAN_MIRROR,MESH_LONG,MESH_RUNTIME,MESH_LAB_XDP,MESH_LAB_ENCRYPTION,MESH_LAB_TMPFS,MESH_INGRESS_REPLY,SEED,SEEDS)
 RUNNER := CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER
 
 TOOLS := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mesh/tools

@@ -13,6 +13,7 @@ use mesh_dataplane::netns::Netns;
 use mesh_lab::layout::{LabName, Layout, Machine, NodeName};
 use mesh_lab::namespaces::Namespaces;
 use mesh_lab::node_state::NodeState;
+use mesh_lab::site::SiteKind;
 use mesh_lab::state::LabState;
 pub use mesh_tests::count;
 use serde_json::Value;
@@ -166,6 +167,13 @@ impl Lab {
     pub fn native_with_managers(name: &str, nodes: u8, managers: u8) -> Self {
         use_native_runtime();
         Self::with_managers(name, nodes, managers)
+    }
+
+    /// Starts an encrypted lab with the dual-stack manager n1, and one worker for each of `sites`, starting with n2.
+    pub fn with_sites(name: &str, sites: &[SiteKind]) -> Self {
+        let mut options = vec![format!("--nodes={}", sites.len() + 1), "--encryption=on".to_owned()];
+        options.extend(sites.iter().zip(2..).map(|(kind, node)| format!("--site=n{node}={kind}")));
+        Self::with(name, &options.iter().map(String::as_str).collect::<Vec<_>>())
     }
 
     /// Starts a lab, passing `options` to `meshctl lab up`.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use crate::error::LabError;
 use crate::layout::{Layout, NodeName};
 use crate::node_state::NodeState;
+use crate::site::{SiteKind, ipv6_address};
 use crate::state::{LabState, NodeRecord};
 
 /// Timeout for every node to be listed as `Ready` with its configured role (manager or worker).
@@ -18,10 +19,21 @@ const COLUMNS: &str = "{{.Hostname}} {{.Status}} {{.ManagerStatus}}";
 
 /// Initializes the cluster on the first node, joins the other nodes and waits until all are ready. Managers join one at
 /// a time, because Raft applies one membership change at a time. Workers join concurrently.
-pub fn create(layout: &Layout, state: &LabState, mut progress: impl FnMut(&str)) -> Result<(), LabError> {
+///
+/// `encryption` is the value for `swarm init --encryption`, if any.
+pub fn create(
+    layout: &Layout,
+    state: &LabState,
+    encryption: Option<&str>,
+    mut progress: impl FnMut(&str),
+) -> Result<(), LabError> {
     let Some((first, rest)) = state.nodes.split_first() else { return Ok(()) };
     progress(&format!("{}: swarm init", first.name));
-    meshctl(layout, first.name, &["swarm", "init", "--advertise-addr", &first.name.address().to_string()])?;
+    let advertise = first.advertise_flag();
+    let mut init = vec!["swarm", "init"];
+    init.extend(advertise.as_deref());
+    init.extend(encryption.into_iter().flat_map(|value| ["--encryption", value]));
+    meshctl(layout, first.name, &init)?;
     let (managers, workers): (Vec<_>, Vec<_>) = rest.iter().partition(|record| record.manager);
     for record in managers {
         progress(&format!("{}: joining the swarm as a manager", record.name));
@@ -68,8 +80,13 @@ pub fn add_node(layout: &Layout, state: &LabState, record: &NodeRecord) -> Resul
 fn join(layout: &Layout, through: NodeName, record: &NodeRecord) -> Result<(), LabError> {
     let role = if record.manager { "manager" } else { "worker" };
     let token = meshctl(layout, through, &["swarm", "join-token", "-q", role])?;
-    let (own, to) = (record.name.address().to_string(), format!("{}:2377", through.address()));
-    let join = ["swarm", "join", "--token", "-", "--advertise-addr", &own, &to];
+    let to = match record.site {
+        Some(site) if site.kind == SiteKind::Ipv6 => format!("[{}]:2377", ipv6_address(through.address())),
+        _ => format!("{}:2377", through.address()),
+    };
+    let advertise = record.advertise_flag();
+    let mut join = vec!["swarm", "join", "--token", "-", &to];
+    join.extend(advertise.as_deref());
     meshctl_with_input(layout, record.name, &join, &token).map(|_| ())
 }
 
@@ -150,11 +167,10 @@ fn meshctl_with_input(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::Fault;
 
     fn record(number: u8, manager: bool) -> NodeRecord {
         let name = NodeName::numbered(number).unwrap();
-        NodeRecord { name, manager, fault: Fault::None, pid: 0, started: 0 }
+        NodeRecord::new(name, manager, None)
     }
 
     #[test]

@@ -56,6 +56,14 @@ pub enum LabError {
         /// The missing kernel feature.
         needs: &'static str,
     },
+    /// A program that configures sites could not be started.
+    #[error("cannot run `{program}`, which a lab with sites needs: {source}; install the package {package}")]
+    SiteProgram { program: &'static str, package: &'static str, source: io::Error },
+    /// `fault readdress` was used on a node whose address must stay the same.
+    #[error(
+        "cannot change the address of {node}, which is not a worker at a site; add one with `meshctl lab add --site home`"
+    )]
+    FixedAddress { node: NodeName },
     /// The meshd binary was not found.
     #[error("cannot find meshd at {tried} or in PATH; build it, or set MESH_MESHD to its path")]
     NoDaemon {

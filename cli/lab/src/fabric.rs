@@ -13,7 +13,7 @@ use crate::layout::{FABRIC_PREFIX, Layout, Machine, UPLINK};
 use crate::namespaces::Namespaces;
 
 /// Name of the bridge that connects the lab's machines. The bridge is in its own network namespace.
-const BRIDGE: &str = "fabric";
+pub const BRIDGE: &str = "fabric";
 
 /// Returns a `map_err` function that turns an error into [`LabError::Fabric`] for the operation `what`.
 pub(crate) fn fabric_error<E: std::fmt::Display>(what: impl Into<String>) -> impl FnOnce(E) -> LabError {
@@ -21,12 +21,22 @@ pub(crate) fn fabric_error<E: std::fmt::Display>(what: impl Into<String>) -> imp
     move |error| LabError::Fabric { what, reason: error.to_string() }
 }
 
+/// Opens the network namespace of the lab's bridge.
+pub fn bridge_netns(layout: &Layout) -> Result<Netns, LabError> {
+    Netns::open(&layout.fabric()).map_err(fabric_error("open the bridge's namespace"))
+}
+
+/// Opens a machine's network namespace.
+pub fn netns(layout: &Layout, machine: Machine) -> Result<Netns, LabError> {
+    Netns::open(&Namespaces::at(layout.namespaces_dir(machine)).netns())
+        .map_err(fabric_error("open the machine's namespace"))
+}
+
 /// Creates the bridge that connects the lab's machines, in its own network namespace and without ports. Must be called
 /// in a tokio runtime.
 pub async fn create(layout: &Layout) -> Result<(), LabError> {
     let netns = Netns::create(&layout.fabric()).map_err(fabric_error("create the bridge's namespace"))?;
-    // Disable IPv6 on the network that connects the lab's machines. The network carries only IPv4, and IPv6
-    // autoconfiguration packets would clutter packet captures.
+    // The bridge and its ports need no IPv6 addresses, and their autoconfiguration would clutter packet captures.
     sysctl::write(&netns, "net/ipv6/conf/default/disable_ipv6", "1").map_err(fabric_error("disable IPv6"))?;
     let netlink = Netlink::open(&netns).map_err(fabric_error("open a netlink socket"))?;
     let result: Result<(), NetlinkError> = async {
@@ -41,9 +51,17 @@ pub async fn create(layout: &Layout) -> Result<(), LabError> {
 /// Connects a machine to the lab's bridge with a veth pair. One end is a bridge port that is named after the machine.
 /// The other end is the machine's uplink, and is assigned the machine's IP address.
 pub async fn connect(layout: &Layout, machine: Machine, mtu: u16) -> Result<(), LabError> {
-    let fabric = Netns::open(&layout.fabric()).map_err(fabric_error("open the bridge's namespace"))?;
-    let inside = Netns::open(&Namespaces::at(layout.namespaces_dir(machine)).netns())
-        .map_err(fabric_error("open the machine's namespace"))?;
+    let inside = netns(layout, machine)?;
+    add_port(layout, machine, &inside, mtu).await?;
+    let address = IpNet::new_assert(IpAddr::V4(machine.address()), FABRIC_PREFIX);
+    let done: Result<(), NetlinkError> =
+        async { Netlink::open(&inside)?.add_address(UPLINK, address).await }.await;
+    done.map_err(fabric_error(format!("connect {machine}")))
+}
+
+/// Creates a machine's bridge port. The port's peer is an uplink without an address in the namespace `inside`.
+pub async fn add_port(layout: &Layout, machine: Machine, inside: &Netns, mtu: u16) -> Result<(), LabError> {
+    let fabric = bridge_netns(layout)?;
     let port = machine.to_string();
     let result: Result<(), NetlinkError> = async {
         let netlink = Netlink::open(&fabric)?;
@@ -53,16 +71,14 @@ pub async fn connect(layout: &Layout, machine: Machine, mtu: u16) -> Result<(), 
         netlink
             .add_veth(&Veth {
                 here: VethEnd { name: &port, mac: None, netns: None },
-                there: VethEnd { name: UPLINK, mac: None, netns: Some(&inside) },
+                there: VethEnd { name: UPLINK, mac: None, netns: Some(inside) },
                 mtu: u32::from(mtu),
             })
             .await?;
         netlink.set_controller(&port, Some(BRIDGE)).await?;
         netlink.set_up(&port, true).await?;
-        let address = IpNet::new_assert(IpAddr::V4(machine.address()), FABRIC_PREFIX);
-        let netlink = Netlink::open(&inside)?;
+        let netlink = Netlink::open(inside)?;
         netlink.set_up("lo", true).await?;
-        netlink.add_address(UPLINK, address).await?;
         netlink.set_up(UPLINK, true).await
     }
     .await;
@@ -71,15 +87,14 @@ pub async fn connect(layout: &Layout, machine: Machine, mtu: u16) -> Result<(), 
 
 /// Sets a machine's uplink up or down.
 pub async fn set_uplink(layout: &Layout, machine: Machine, up: bool) -> Result<(), LabError> {
-    let inside = Netns::open(&Namespaces::at(layout.namespaces_dir(machine)).netns())
-        .map_err(fabric_error("open the machine's namespace"))?;
+    let inside = netns(layout, machine)?;
     let done: Result<(), NetlinkError> = async { Netlink::open(&inside)?.set_up(UPLINK, up).await }.await;
     done.map_err(fabric_error(format!("change the uplink state of {machine}")))
 }
 
 /// Removes a machine's port from the bridge.
 pub async fn disconnect(layout: &Layout, machine: Machine) -> Result<(), LabError> {
-    let fabric = Netns::open(&layout.fabric()).map_err(fabric_error("open the bridge's namespace"))?;
+    let fabric = bridge_netns(layout)?;
     let done: Result<bool, NetlinkError> =
         async { Netlink::open(&fabric)?.delete_link(&machine.to_string()).await }.await;
     done.map(|_| ()).map_err(fabric_error(format!("disconnect {machine}")))

@@ -1,15 +1,17 @@
 //! `lab fault`: injects and repairs faults in the lab's nodes and in the network between them.
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
 use crate::error::LabError;
 use crate::layout::{Layout, Machine, NodeName};
+use crate::link_model::LinkConditions;
 use crate::node_state::NodeState;
 use crate::packet_loss::{self, LossRule};
 use crate::state::{Fault, LabState, NodeRecord};
-use crate::{cgroup, daemon, fabric, node};
+use crate::{cgroup, daemon, fabric, link, node, site_network};
 
 /// Timeout for meshd to exit after `SIGTERM` or `SIGKILL`.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -100,6 +102,7 @@ pub async fn start(layout: &Layout, node: NodeName) -> Result<(), LabError> {
         NodeState::Frozen => {
             cgroup::freeze(&layout.node_cgroup(node), false)?;
             fabric::set_uplink(layout, Machine::Node(node), true).await?;
+            site_network::configure_uplink(layout, record, &settings)?;
         }
         NodeState::Dead => daemon::start(layout, record, &settings)?,
         NodeState::Crashed => node::boot(layout, record, &settings).await?,
@@ -129,9 +132,47 @@ pub async fn loss(layout: &Layout, node: NodeName, permille: u32) -> Result<(), 
     add_loss(layout, state, node, &others, permille).await
 }
 
-/// Removes all isolations, partitions and packet loss.
+/// Replaces the conditions of the link between `node`, or its router, and all other machines.
+pub async fn degrade_link(
+    layout: &Layout,
+    node: NodeName,
+    conditions: LinkConditions,
+) -> Result<(), LabError> {
+    let mut state = LabState::load(layout)?;
+    state.node(layout, node)?.link = Some(conditions);
+    link::apply(layout, node, conditions, state.settings.mtu).await?;
+    state.save(layout)?;
+    // The emulator has its own port on the lab's bridge.
+    packet_loss::apply(layout, &state.packet_loss).await
+}
+
+/// Gives the site of `node` a new public address, and returns the address. Fails unless the node is a worker at a site.
+pub fn readdress(layout: &Layout, node: NodeName) -> Result<IpAddr, LabError> {
+    let mut state = LabState::load(layout)?;
+    let used: Vec<Ipv4Addr> = state.nodes.iter().filter_map(|record| Some(record.site?.address)).collect();
+    let record = state.node(layout, node)?;
+    let mut site = record.site.filter(|_| !record.manager).ok_or(LabError::FixedAddress { node })?;
+    // Take the next free address above the client's, and wrap around at the end of the subnet.
+    let free =
+        (201..=254).map(|host| Ipv4Addr::new(192, 0, 2, host)).filter(|address| !used.contains(address));
+    site.address = free
+        .min_by_key(|address| *address < site.address)
+        .ok_or_else(|| fabric::fabric_error("choose a new address")("all spare addresses are in use"))?;
+    if record.state() != NodeState::Crashed {
+        site_network::change_address(layout, node, site)?;
+    }
+    record.site = Some(site);
+    state.save(layout).map(|()| site.public_address())
+}
+
+/// Removes all isolations, partitions, packet loss and link conditions.
 pub async fn heal(layout: &Layout) -> Result<(), LabError> {
     let mut state = LabState::load(layout)?;
+    for record in &mut state.nodes {
+        if record.link.take().is_some() {
+            link::remove(layout, record.name).await?;
+        }
+    }
     state.packet_loss.clear();
     packet_loss::apply(layout, &state.packet_loss).await?;
     state.save(layout)

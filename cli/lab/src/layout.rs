@@ -201,6 +201,11 @@ impl Layout {
         self.run().join("ns/fabric")
     }
 
+    /// Returns the bind mount path of the network namespace of a node's router.
+    pub fn router(&self, node: NodeName) -> PathBuf {
+        self.run().join(format!("ns/{node}-router"))
+    }
+
     /// Returns the mount point of the BPF file system for the lab's packet loss simulator. The eBPF program that drops
     /// packets between machines is pinned there.
     pub fn fabric_pins(&self) -> PathBuf {

@@ -3,7 +3,8 @@
 //!
 //! Each node is a real `meshd` with its own network, UTS and mount namespaces, cgroup and data directory (its "disk").
 //! A bridge, called the fabric, connects the nodes to each other and to a client outside the mesh. Faults can be
-//! injected into nodes and into the fabric. All commands need root.
+//! injected into nodes and into the fabric. A node can be placed at a [`site`], such as behind a home router. All
+//! commands need root.
 //!
 //! [`cli`] is the entry point. [`layout`] derives addresses and paths from the lab's name, the [`state`] file records
 //! what was created, and [`namespaces`] runs code inside a node or the client.
@@ -34,11 +35,15 @@ mod exec;
 mod fabric;
 mod fault;
 pub mod layout;
+mod link;
+mod link_model;
 pub mod namespaces;
 mod node;
 pub mod node_state;
 mod packet_loss;
 mod process;
+pub mod site;
+mod site_network;
 pub mod state;
 mod up;
 

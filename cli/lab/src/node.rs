@@ -9,7 +9,7 @@ use crate::error::LabError;
 use crate::layout::{Layout, Machine, NodeName};
 use crate::namespaces::{Namespaces, NodeMounts};
 use crate::state::{NodeRecord, NodeSettings};
-use crate::{cgroup, daemon, fabric};
+use crate::{cgroup, daemon, fabric, link, site_network};
 
 /// Creates the namespaces of a lab node, connects it to the lab's simulated network and starts its meshd.
 pub async fn boot(layout: &Layout, record: &mut NodeRecord, settings: &NodeSettings) -> Result<(), LabError> {
@@ -25,7 +25,10 @@ pub async fn boot(layout: &Layout, record: &mut NodeRecord, settings: &NodeSetti
     }
     let mounts = NodeMounts { run: layout.run(), disks: layout.disks(), resolv_conf };
     Namespaces::at(layout.namespaces_dir(machine)).create(&node.to_string(), Some(&mounts))?;
-    fabric::connect(layout, machine, settings.mtu).await?;
+    site_network::connect(layout, record, settings).await?;
+    if let Some(conditions) = record.link {
+        link::apply(layout, node, conditions, settings.mtu).await?;
+    }
     cgroup::create(&layout.node_cgroup(node))?;
     daemon::start(layout, record, settings)
 }
@@ -36,6 +39,7 @@ pub async fn power_off(layout: &Layout, node: NodeName) -> Result<(), LabError> 
     fabric::set_uplink(layout, machine, false).await?;
     cgroup::kill(&layout.node_cgroup(node))?;
     fabric::disconnect(layout, machine).await?;
+    site_network::remove_router(layout, node)?;
     remove_dir(&layout.container_files(node))?;
     let mut leftovers = Namespaces::at(layout.namespaces_dir(machine)).remove();
     leftovers.extend(cgroup::remove(&layout.node_cgroup(node)));

@@ -17,8 +17,9 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use serde::{Deserialize, Serialize};
 
 use crate::error::LabError;
-use crate::fabric::fabric_error;
+use crate::fabric::{bridge_netns, fabric_error};
 use crate::layout::{Layout, Machine};
+use crate::link::emulated_port;
 
 /// A rule that drops a fraction of the packets that one machine sends to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,7 +40,7 @@ pub async fn apply(layout: &Layout, rules: &[LossRule]) -> Result<(), LabError> 
         return remove(&pins);
     }
     mount_bpffs(&pins)?;
-    let fabric = Netns::open(&layout.fabric()).map_err(fabric_error("open the bridge's namespace"))?;
+    let fabric = bridge_netns(layout)?;
     let ports = ports(&fabric).await?;
     let mut ebpf = EbpfLoader::new()
         .map_pin_path(map::FABRIC, pins.join(map::FABRIC))
@@ -91,8 +92,8 @@ fn write(table: &mut Map, rules: &[LossRule], ports: &[(String, u32)]) -> Result
         table.remove(&key).map_err(fabric_error("clear the packet loss rules"))?;
     }
     let index = |machine: Machine| {
-        let name = machine.to_string();
-        ports.iter().find(|(port, _)| *port == name).map(|(_, index)| *index)
+        let find = |name: String| ports.iter().find(|(port, _)| *port == name).map(|(_, index)| *index);
+        find(emulated_port(machine)).or_else(|| find(machine.to_string()))
     };
     for rule in rules {
         if let (Some(from), Some(to)) = (index(rule.from), index(rule.to)) {

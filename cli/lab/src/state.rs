@@ -9,9 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::LabError;
 use crate::layout::{Layout, NodeName};
+use crate::link_model::LinkConditions;
 use crate::node_state::NodeState;
 use crate::packet_loss::LossRule;
 use crate::process::process_stat;
+use crate::site::{Site, SiteKind};
 
 /// The settings shared by all nodes of a lab. They are stored so that nodes can be restarted and added.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +26,9 @@ pub struct NodeSettings {
     pub runtime: String,
     /// The value of meshd's `--xdp` flag.
     pub xdp: String,
+    /// Whether the machines that are not at a site also have an IPv6 address.
+    #[serde(default)]
+    pub dual_stack: bool,
 }
 
 /// The contents of a lab's state file.
@@ -49,6 +54,10 @@ pub struct NodeRecord {
     pub pid: i32,
     /// Start time of the process `pid` (field 22 of `/proc/PID/stat`), used to detect PID reuse.
     pub started: u64,
+    /// The node's site, or `None` if the node is directly on the lab's bridge.
+    pub site: Option<Site>,
+    /// The conditions that `fault link` has set.
+    pub link: Option<LinkConditions>,
 }
 
 /// A fault that affects a whole node, not only its meshd.
@@ -63,6 +72,17 @@ pub enum Fault {
 }
 
 impl NodeRecord {
+    /// Returns the record of a node that has not booted yet.
+    pub(crate) fn new(name: NodeName, manager: bool, site: Option<SiteKind>) -> Self {
+        let site = site.map(|kind| Site { kind, address: name.address() });
+        Self { name, manager, fault: Fault::None, pid: 0, started: 0, site, link: None }
+    }
+
+    /// Returns the `--advertise-addr` flag of the node. A worker at a site has none, and must detect its addresses.
+    pub(crate) fn advertise_flag(&self) -> Option<String> {
+        (self.manager || self.site.is_none()).then(|| format!("--advertise-addr={}", self.name.address()))
+    }
+
     /// Returns the node's current state, based on the recorded fault and on meshd's entry in `/proc`.
     pub fn state(&self) -> NodeState {
         match (self.fault, process_stat(self.pid)) {

@@ -13,8 +13,9 @@ use crate::error::LabError;
 use crate::fabric;
 use crate::layout::{Layout, MAX_NODES, Machine, NodeName};
 use crate::namespaces::{Namespaces, mount_private_tmpfs};
-use crate::state::{Fault, LabState, NodeRecord, NodeSettings};
-use crate::{Output, cgroup, node};
+use crate::site::SiteKind;
+use crate::state::{LabState, NodeRecord, NodeSettings};
+use crate::{Output, cgroup, node, site_network};
 
 /// Number of lines that a failed `lab up` prints from each node's log.
 const LOG_LINES: usize = 10;
@@ -34,6 +35,10 @@ pub struct Options {
     pub xdp: String,
     /// Whether the nodes' data directories are on a tmpfs instead of the host's disk.
     pub tmpfs: bool,
+    /// The value for `swarm init --encryption`, if any.
+    pub encryption: Option<String>,
+    /// The nodes that are at a site.
+    pub sites: Vec<(NodeName, SiteKind)>,
 }
 
 impl Options {
@@ -48,8 +53,31 @@ impl Options {
         if !(1_280..=9_216).contains(&self.mtu) {
             return refused("mtu", self.mtu.to_string(), "1280 to 9216 bytes");
         }
+        for &(node, kind) in &self.sites {
+            if node.number() > self.nodes || self.site(node) != Some(kind) {
+                return refused("site", format!("{node}={kind}"), "a node of the lab that has no other site");
+            }
+            let has_ipv6 = self.sites.iter().all(|(other, _)| other.number() != 1);
+            check_site(kind, node.number() <= self.managers, has_ipv6)?;
+        }
         Ok(())
     }
+
+    fn site(&self, node: NodeName) -> Option<SiteKind> {
+        self.sites.iter().find(|(name, _)| *name == node).map(|(_, kind)| *kind)
+    }
+}
+
+/// Checks that a node can be at a site of this kind. `has_ipv6` specifies whether n1 has an IPv6 address.
+fn check_site(kind: SiteKind, manager: bool, has_ipv6: bool) -> Result<(), LabError> {
+    let rule = if manager && kind != SiteKind::OneToOne {
+        "one-to-one for a manager, because all nodes must be able to connect to it"
+    } else if kind == SiteKind::Ipv6 && !has_ipv6 {
+        "a lab in which n1 has IPv6, which requires `lab up --site` and no site for n1"
+    } else {
+        return Ok(());
+    };
+    Err(LabError::Option { flag: "site", value: kind.to_string(), rule })
 }
 
 /// Creates a lab and forms its cluster. Fails if the options are invalid or the lab already exists.
@@ -60,6 +88,7 @@ pub async fn run(layout: &Layout, options: &Options, output: &mut dyn Output) ->
         mtu: options.mtu,
         runtime: options.runtime.clone(),
         xdp: options.xdp.clone(),
+        dual_stack: !options.sites.is_empty(),
     };
     if layout.state().exists() {
         return Err(LabError::AlreadyUp { name: layout.name.clone() });
@@ -119,6 +148,9 @@ async fn create(
     fabric::create(layout).await?;
     Namespaces::at(layout.namespaces_dir(Machine::Client)).create("client", None)?;
     fabric::connect(layout, Machine::Client, options.mtu).await?;
+    if settings.dual_stack {
+        site_network::add_ipv6(&fabric::netns(layout, Machine::Client)?, Machine::Client.address())?;
+    }
 
     if settings.runtime == engine::RUNTIME {
         output.progress("starting a Docker Engine");
@@ -127,22 +159,29 @@ async fn create(
     let mut state = LabState { settings, nodes: Vec::new(), packet_loss: Vec::new() };
     for name in (1..=options.nodes).filter_map(NodeName::numbered) {
         let manager = state.nodes.len() < usize::from(options.managers);
-        let mut record = new_record(name, manager);
+        let mut record = NodeRecord::new(name, manager, options.site(name));
         output.progress(&format!("{name}: creating the node"));
         node::boot(layout, &mut record, &state.settings).await?;
         state.nodes.push(record);
     }
-    cluster::create(layout, &state, |step| output.progress(step))?;
+    cluster::create(layout, &state, options.encryption.as_deref(), |step| output.progress(step))?;
     state.save(layout)
 }
 
 /// Boots a new node in an existing lab, joins it to the cluster and returns its name.
-pub async fn add(layout: &Layout, manager: bool, output: &mut dyn Output) -> Result<NodeName, LabError> {
+pub async fn add(
+    layout: &Layout,
+    manager: bool,
+    site: Option<SiteKind>,
+    output: &mut dyn Output,
+) -> Result<NodeName, LabError> {
     let mut state = LabState::load(layout)?;
+    let has_ipv6 = state.settings.dual_stack && state.nodes.first().is_some_and(|first| first.site.is_none());
+    site.map_or(Ok(()), |kind| check_site(kind, manager, has_ipv6))?;
     let last = state.nodes.iter().map(|record| record.name.number()).max().unwrap_or(0);
     let name =
         NodeName::numbered(last + 1).ok_or(LabError::Full { name: layout.name.clone(), max: MAX_NODES })?;
-    let mut record = new_record(name, manager);
+    let mut record = NodeRecord::new(name, manager, site);
     output.progress(&format!("{name}: creating the node"));
     let mut added = node::boot(layout, &mut record, &state.settings).await;
     if added.is_ok() {
@@ -165,10 +204,6 @@ pub async fn add(layout: &Layout, manager: bool, output: &mut dyn Output) -> Res
     Ok(name)
 }
 
-fn new_record(name: NodeName, manager: bool) -> NodeRecord {
-    NodeRecord { name, manager, fault: Fault::None, pid: 0, started: 0 }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -182,9 +217,19 @@ mod tests {
             runtime: "native".to_owned(),
             xdp: "off".to_owned(),
             tmpfs: false,
+            encryption: None,
+            sites: Vec::new(),
         };
         assert!(good.check().is_ok());
+        let with_sites = |sites: &[(u8, SiteKind)]| Options {
+            sites: sites.iter().map(|&(node, kind)| (NodeName::numbered(node).unwrap(), kind)).collect(),
+            ..good.clone()
+        };
         let cases = [
+            ("site", with_sites(&[(4, SiteKind::Home)])),
+            ("site", with_sites(&[(1, SiteKind::Home)])),
+            ("site", with_sites(&[(2, SiteKind::Home), (2, SiteKind::Ipv6)])),
+            ("site", with_sites(&[(1, SiteKind::OneToOne), (2, SiteKind::Ipv6)])),
             ("nodes", Options { nodes: 0, ..good.clone() }),
             ("nodes", Options { nodes: 101, ..good.clone() }),
             ("managers", Options { managers: 0, ..good.clone() }),
