@@ -38,10 +38,10 @@ use crate::join_client::Joined;
 use crate::keys::Keys;
 use crate::manager_lifecycle::{ManagerLifecycle, ManagerStart, NodeContext};
 use crate::membership_file::MembershipFile;
-use crate::node_facts;
 use crate::rediscovery::RediscoveryListener;
 use crate::runtime_choice::{NodeRuntime, report_support};
 use crate::state::{Membership, StateDir};
+use crate::{manager_fallbacks, node_facts};
 
 /// Maximum time that a leaving node waits for other references to its dataplane to be dropped.
 const DATAPLANE_RELEASE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
@@ -120,7 +120,7 @@ impl ActiveNode {
         let tls = ReloadableTls::new(&keys.identity(), state.identity().load_trust()?)?;
         let saved = SavedStateFile::new(state.view()).load_or_reset()?;
         let membership_file = MembershipFile::new(state.clone(), membership);
-        let addresses = AddressFollower::start(membership_file.clone()).await;
+        let addresses = AddressFollower::start(membership_file.clone(), config.describer.clone()).await;
         let membership = membership_file.now();
         let managers = KnownManagers::new(membership.managers.clone());
         // Start the manager component and the agent's session first, so that the node sends heartbeats. The remaining
@@ -161,6 +161,9 @@ impl ActiveNode {
         let (session_state, session, end_session) = spawn_session(settings, managers.clone(), saved);
         essential::spawn("manager list writer", membership_file.clone().persist_managers(managers.watch()));
         essential::spawn("role writer", membership_file.clone().follow(agent.role_spec.clone()));
+        let fallbacks =
+            manager_fallbacks::run(membership_file.clone(), managers.clone(), session_state.clone());
+        essential::spawn("manager fallbacks", agent_cancel.clone().run_until_cancelled_owned(fallbacks));
         let listening = RediscoveryListener {
             membership_file: membership_file.clone(),
             tls: tls.clone(),
@@ -171,7 +174,7 @@ impl ActiveNode {
             keys: keys.clone(),
             files: state.identity(),
             tls: tls.clone(),
-            managers: managers.watch(),
+            managers: managers.clone(),
             role_spec: agent.role_spec.clone(),
             phase: lifecycle.phase(),
             clock: system_clock(),

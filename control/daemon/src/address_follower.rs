@@ -3,27 +3,30 @@
 //! A new address is saved in the [`MembershipFile`]. The agent's session then reports it to the leader, `node_facts`
 //! passes it to the dataplane, and the manager's supervisor restarts the manager at the new address.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 
+use mesh_agent::node_description::Describer;
 use mesh_agent::session::NodeAddresses;
 use tokio::sync::watch;
 
 use crate::addresses::local_addresses;
 use crate::error::DaemonError;
 use crate::membership_file::MembershipFile;
+use crate::state::Membership;
 
 /// The component that keeps the node's saved and reported addresses up to date.
 pub struct AddressFollower {
     membership_file: MembershipFile,
+    describer: Describer,
     reported: watch::Sender<NodeAddresses>,
 }
 
 impl AddressFollower {
     /// Creates the follower and checks the host's addresses once.
-    pub async fn start(membership_file: MembershipFile) -> Self {
+    pub async fn start(membership_file: MembershipFile, describer: Describer) -> Self {
         let saved = membership_file.now();
         let reported = NodeAddresses { advertise: saved.advertise_addr, data_path: saved.data_path_addr };
-        let follower = Self { membership_file, reported: watch::Sender::new(reported) };
+        let follower = Self { membership_file, describer, reported: watch::Sender::new(reported) };
         follower.poll().await;
         follower
     }
@@ -33,12 +36,12 @@ impl AddressFollower {
         self.reported.subscribe()
     }
 
-    /// Checks the host's addresses, applies any change, and returns the node's data path address. Errors are logged.
-    pub async fn poll(&self) -> IpAddr {
+    /// Checks the host's addresses, applies any change, and returns the node's membership. Errors are logged.
+    pub async fn poll(&self) -> Membership {
         if let Err(error) = self.update().await {
             tracing::warn!(%error, "failed to update the node's addresses");
         }
-        self.membership_file.now().data_path_addr
+        self.membership_file.now()
     }
 
     async fn update(&self) -> Result<(), DaemonError> {
@@ -52,6 +55,7 @@ impl AddressFollower {
         };
         // If the new address could not be saved, report that the node has lost its old address.
         let now = self.membership_file.now().addresses();
+        self.describer.update(|engine| engine.candidates = now.tunnel_candidates(&machine));
         let data_path =
             if now.has_data_path(&machine) { now.data_path } else { Ipv4Addr::UNSPECIFIED.into() };
         let reported = NodeAddresses { advertise: now.advertise, data_path };

@@ -10,14 +10,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use mesh_rpc::MANAGEMENT_PORT;
 use serde::{Deserialize, Serialize};
 
-use self::host::candidates;
-pub use self::host::{Host, LocalAddress, Rank, local_addresses, route_source};
+pub use self::host::{Host, LocalAddress, Rank, local_addresses, look_up, look_up_all, route_source};
+use self::host::{candidates, is_link_local, reachable};
 use crate::config::{Config, listen_addr};
 use crate::error::DaemonError;
 
 const UNSPECIFIED: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
-/// The listen address to use if the user does not specify one.
+/// The listen address to use if the user does not specify one. It includes IPv6, as in Docker.
 const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(UNSPECIFIED, MANAGEMENT_PORT);
 
 /// Unparsed addresses from an init or join request, or from the daemon's flags. `None` means not specified.
@@ -94,14 +94,17 @@ impl Origin {
     ///
     /// Returns the requested address (or `default` if none was requested) if the host has that address. Otherwise
     /// returns `current`, unless `current` has disappeared and its interface now has exactly one usable address. In
-    /// that case, returns the interface's new address.
+    /// that case, returns the interface's new address. Only addresses of the same family count. An interface commonly
+    /// has several IPv6 addresses, of which the first is used.
     fn follow(&mut self, current: IpAddr, default: Option<IpAddr>, machine: &[LocalAddress]) -> IpAddr {
-        let parse = |text: &String| parse_reachable("", text, machine).ok().map(|(address, _)| address);
+        let family: Vec<_> =
+            machine.iter().filter(|it| it.address.is_ipv4() == current.is_ipv4()).cloned().collect();
+        let parse = |text: &String| parse_reachable("", text, &family).ok().map(|(address, _)| address);
         let preferred = self.requested.as_ref().map_or(default, parse);
-        let mut successors = machine.iter().filter(|local| {
+        let mut successors = family.iter().filter(|local| {
             local.rank != Rank::Excluded && self.interface.as_ref() == Some(&local.interface)
         });
-        let successor = successors.next().filter(|_| successors.next().is_none());
+        let successor = successors.next().filter(|_| current.is_ipv6() || successors.next().is_none());
         let known = preferred.into_iter().chain([current]).find_map(|address| assigned(address, machine));
         let Some(found) = known.or(successor) else { return current };
         self.interface = Some(found.interface.clone());
@@ -190,10 +193,17 @@ impl Addresses {
         let mut default =
             Some(self.advertise).filter(|it| !it.is_loopback() && assigned(*it, machine).is_some());
         if data_path.interface.is_none() || self.data_path.is_loopback() {
-            default = default.or(candidates(machine.iter()).first().map(|local| local.address));
+            let usable = machine.iter().filter(|it| it.address.is_ipv4() || self.advertise.is_ipv6());
+            default = default.or(candidates(usable).first().map(|local| local.address));
         }
         self.data_path = data_path.follow(self.data_path, default, machine);
         self
+    }
+
+    /// Returns the addresses at which other nodes should try to reach this node's tunnel. A data path address that the
+    /// user has specified is the only candidate.
+    pub fn tunnel_candidates(&self, machine: &[LocalAddress]) -> Vec<IpAddr> {
+        if self.origins.data_path.requested.is_some() { vec![self.data_path] } else { reachable(machine) }
     }
 
     /// Returns whether the host can receive overlay traffic at the data path address.
@@ -216,8 +226,7 @@ fn parse_listen(text: &str, machine: &[LocalAddress]) -> Result<SocketAddr, Daem
     let refused = |reason| invalid("ListenAddr", text, reason);
     let addr = listen_addr(text).map_err(|_| refused("expected ADDR, ADDR:PORT or :PORT"))?;
     let ip = addr.ip();
-    let is_foreign =
-        ip.is_ipv4() && !ip.is_unspecified() && !ip.is_loopback() && assigned(ip, machine).is_none();
+    let is_foreign = !ip.is_unspecified() && !ip.is_loopback() && assigned(ip, machine).is_none();
     if is_foreign { Err(refused(NOT_ASSIGNED)) } else { Ok(addr) }
 }
 
@@ -235,7 +244,7 @@ fn invalid(field: &'static str, value: &str, reason: &str) -> DaemonError {
     DaemonError::InvalidField { field, value: value.to_owned(), reason: reason.to_owned() }
 }
 
-/// Parses `ADDR`, `ADDR:PORT` or an interface name. Rejects unspecified, multicast and IPv6 addresses, and port 0.
+/// Parses `ADDR`, `ADDR:PORT` or an interface name. Rejects port 0 and addresses that other nodes cannot connect to.
 fn parse_reachable(
     field: &'static str,
     text: &str,
@@ -255,8 +264,13 @@ fn parse_reachable(
             "other nodes cannot connect to an unspecified or multicast address",
         ));
     }
-    if address.is_ipv6() {
-        return Err(invalid(field, text, "IPv6 is not supported between nodes; use an IPv4 address"));
+    let address = address.to_canonical();
+    if address.is_ipv6() && (address.is_loopback() || is_link_local(address)) {
+        return Err(invalid(
+            field,
+            text,
+            "other nodes cannot connect to an IPv6 loopback or link-local address",
+        ));
     }
     if port == Some(0) {
         return Err(invalid(field, text, "other nodes cannot connect to port 0"));
@@ -269,16 +283,19 @@ fn interface_address(
     name: &str,
     machine: &[LocalAddress],
 ) -> Result<IpAddr, DaemonError> {
-    let mut addresses = machine.iter().filter(|local| local.interface == name).map(|local| local.address);
+    let own = machine.iter().filter(|local| local.interface == name);
+    let has_ipv4 = own.clone().any(|local| local.address.is_ipv4());
+    let usable = own.filter(|local| local.address.is_ipv4() || !(has_ipv4 || local.rank == Rank::Excluded));
+    let mut addresses = usable.map(|local| local.address);
     match (addresses.next(), addresses.next()) {
         (Some(address), None) => Ok(address),
         (Some(_), Some(_)) => {
-            Err(invalid(field, name, "the interface has multiple IPv4 addresses; specify one of them"))
+            Err(invalid(field, name, "the interface has multiple addresses; specify one of them"))
         }
         (None, _) => Err(invalid(
             field,
             name,
-            "expected an IP address or the name of an interface that has an IPv4 address",
+            "expected an IP address or the name of an interface that has an address",
         )),
     }
 }
@@ -287,7 +304,8 @@ fn interface_address(
 /// the host is malformed or the port is invalid or 0.
 pub fn remote(text: &str) -> Result<String, DaemonError> {
     let refused = || invalid("RemoteAddrs", text, "expected a manager address in the form HOST[:PORT]");
-    if let Ok(address) = text.parse::<IpAddr>() {
+    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    if let Ok(address) = bare.parse::<IpAddr>() {
         return Ok(SocketAddr::new(address, MANAGEMENT_PORT).to_string());
     }
     if let Ok(addr) = text.parse::<SocketAddr>() {

@@ -131,16 +131,20 @@ pub struct Settings {
     pub tls_names: Vec<String>,
     /// TCP address on which a manager accepts connections from other nodes [default: 0.0.0.0:2377].
     ///
+    /// The address 0.0.0.0 also accepts IPv6 connections.
+    ///
     /// Used when a `swarm init` or `swarm join` request does not specify one. To change the address of a node that is
     /// already in a cluster, restart meshd with a new value.
     #[arg(long, value_name = "ADDR[:PORT]", env = "MESHD_LISTEN_ADDR")]
     pub listen_addr: Option<String>,
-    /// IPv4 address or interface that other nodes use to reach this node [default: detected].
+    /// IP address or interface that other nodes use to reach this node [default: detected].
     ///
     /// An address may include a port; otherwise the listen port is advertised. The default is the listen address,
     /// unless that is 0.0.0.0. In that case, `swarm join` uses the source address of the route to the manager, and
     /// `swarm init` requires the host's NICs to have exactly one address. If no NIC has an address, virtual interfaces
     /// other than Docker's bridges are considered instead. `--uplink` limits the choice to the specified interfaces.
+    ///
+    /// IPv4 addresses take precedence. An IPv6 address requires a cluster with encryption.
     ///
     /// If the address disappears from its interface, the node switches to the interface's new address.
     ///
@@ -148,7 +152,7 @@ pub struct Settings {
     /// already in a cluster, restart meshd with a new value.
     #[arg(long, value_name = "ADDR|IFACE", env = "MESHD_ADVERTISE_ADDR")]
     pub advertise_addr: Option<String>,
-    /// IPv4 address or interface for overlay network traffic between nodes [default: the advertise address, unless that
+    /// IP address or interface for overlay network traffic between nodes [default: the advertise address, unless that
     /// is a loopback address or belongs to a NAT gateway].
     ///
     /// Used when a `swarm init` or `swarm join` request does not specify one. To change the address of a node that is

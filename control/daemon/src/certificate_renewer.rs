@@ -7,7 +7,6 @@
 //! A certificate that was issued while a clock was wrong can become invalid when the clock is corrected. If this
 //! happens to a manager, no node can connect to it, so the manager issues itself a new certificate.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -23,6 +22,7 @@ use mesh_identity::{
 use mesh_manager::rpc_services::certificates;
 use mesh_rpc::backoff::Backoff;
 use mesh_rpc::client;
+use mesh_rpc::known_managers::KnownManagers;
 use mesh_rpc::proto::certificates_client::CertificatesClient;
 use mesh_rpc::proto::{RenewRequest, RenewResponse, UsedRequest};
 use tokio::sync::watch;
@@ -152,7 +152,7 @@ pub struct CertificateRenewer {
     /// The certificate, private key and trusted roots that the node currently uses for TLS.
     pub tls: ReloadableTls,
     /// Addresses of the known managers.
-    pub managers: watch::Receiver<Vec<SocketAddr>>,
+    pub managers: KnownManagers,
     /// The node's desired role and the cluster's root certificates, as sent by the managers.
     pub role_spec: watch::Receiver<Option<NodeRoleSpec>>,
     /// The state of this node's manager component.
@@ -300,7 +300,7 @@ impl CertificateRenewer {
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
-        let managers = self.managers.borrow().clone();
+        let managers = [self.managers.fallbacks(), self.managers.now()].concat();
         let tls = Arc::new(self.tls.client_config()?);
         let call = |channel| call(CertificatesClient::new(channel));
         Ok(client::call_any(&managers, &tls, REQUEST_TIMEOUT, |_| false, call).await?)

@@ -330,7 +330,10 @@ impl Daemon {
         let is_specified = request.advertise.or(flags.advertise).is_some();
         let route_source = if is_specified { None } else { route_source(remotes).await };
         let addresses = &local_addresses().await?;
-        Addresses::resolve(request, flags, Host { addresses, uplinks: &config.uplinks, route_source })
+        let selected =
+            Addresses::resolve(request, flags, Host { addresses, uplinks: &config.uplinks, route_source })?;
+        config.describer.update(|engine| engine.candidates = selected.tunnel_candidates(addresses));
+        Ok(selected)
     }
 }
 

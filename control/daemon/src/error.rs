@@ -117,7 +117,7 @@ pub enum DaemonError {
     /// No advertise address was specified, and the host has no usable address.
     #[error(
         "could not find the system's IP address - specify one with --advertise-addr or --uplink (no \
-         usable IPv4 address was found on an interface that is up)"
+         usable address was found on an interface that is up)"
     )]
     NoAddress,
     /// No advertise address was specified, and the host has more than one usable address.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_agent::node_description::Describer;
+use mesh_agent::node_description::{self, Describer};
 use mesh_core::spec::Availability;
 use mesh_core::version::VersionRange;
 use mesh_identity::tls::{NodeIdentity, joiner_config};
@@ -17,10 +17,10 @@ use mesh_rpc::proto::{JoinRequest, JoinResponse};
 use mesh_rpc::{JOIN_MESSAGE_MAX, client, envelope};
 use tonic::Code;
 
-use crate::addresses::Addresses;
+use crate::addresses::{Addresses, look_up};
 use crate::error::DaemonError;
 use crate::runtime_choice::NodeRuntime;
-use crate::state::Membership;
+use crate::state::{JoinAddresses, Membership};
 
 /// Timeout for one join request to a manager.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,6 +55,8 @@ pub struct Joined {
     pub identity: NodeIdentity,
     /// The cluster's root certificates.
     pub trust: TrustBundle,
+    /// The manager's messages for the user.
+    pub warnings: Vec<String>,
 }
 
 /// The failure of a join request to one manager.
@@ -75,7 +77,7 @@ impl JoinClient {
         let mut backoff = BACKOFF;
         loop {
             for remote in &self.remotes {
-                match self.try_join(remote, &csr).await {
+                match self.try_each_address(remote, &csr).await {
                     Ok(admission) => return Ok(admission),
                     Err(AttemptError::Permanent(error)) => return Err(error),
                     Err(AttemptError::Temporary(error)) => {
@@ -86,6 +88,20 @@ impl JoinClient {
             }
             tokio::time::sleep(backoff.next_wait()).await;
         }
+    }
+
+    /// Tries the addresses of `remote` in turn, so that an address that drops packets does not hide the others.
+    async fn try_each_address(&self, remote: &str, csr: &CertificateRequest) -> Result<Joined, AttemptError> {
+        let addrs =
+            look_up(remote).await.map_err(|error| AttemptError::Temporary(format!("{remote}: {error}")))?;
+        let mut errors = Vec::new();
+        for addr in addrs {
+            match self.try_join(&addr.to_string(), csr).await {
+                Err(AttemptError::Temporary(error)) => errors.push(error),
+                outcome => return outcome,
+            }
+        }
+        Err(AttemptError::Temporary(errors.join("; ")))
     }
 
     async fn try_join(&self, remote: &str, csr: &CertificateRequest) -> Result<Joined, AttemptError> {
@@ -121,6 +137,7 @@ impl JoinClient {
                 String::new()
             },
             availability: Some(envelope::seal(&self.availability)),
+            interface_addrs: node_description::addresses().into_iter().map(u32::from).collect(),
         }
     }
 
@@ -150,6 +167,7 @@ impl JoinClient {
         }
         let identity = NodeIdentity::new(&given.certificate, &csr.key_pem)?;
         let peer = identity.peer();
+        let managers: Vec<_> = given.managers.iter().filter_map(|addr| addr.parse().ok()).collect();
         let membership = Membership {
             node: peer.node,
             cluster: peer.cluster,
@@ -160,13 +178,17 @@ impl JoinClient {
             advertise_port: Some(self.addresses.advertise_port),
             data_path_addr: self.addresses.data_path,
             address_origins: self.addresses.origins.clone(),
-            managers: given.managers.iter().filter_map(|addr| addr.parse().ok()).collect(),
+            joined_through: JoinAddresses::new(&self.remotes, &managers),
+            managers,
             runtime: self.runtime,
             leaving: false,
             forcing: false,
             cluster_version: VersionRange::SUPPORTED.min.max(given.cluster_version.try_into().unwrap_or(0)),
         };
-        Ok(Joined { membership, identity, trust })
+        for warning in &given.warnings {
+            tracing::warn!("{warning}");
+        }
+        Ok(Joined { membership, identity, trust, warnings: given.warnings.clone() })
     }
 }
 

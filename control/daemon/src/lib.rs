@@ -41,6 +41,7 @@ mod host_shutdown;
 pub mod join_client;
 pub mod keys;
 pub mod log;
+mod manager_fallbacks;
 pub mod manager_lifecycle;
 pub mod membership_file;
 mod node_facts;

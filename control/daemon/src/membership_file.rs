@@ -82,7 +82,7 @@ impl MembershipFile {
 
     /// Persists each new value from `updates` in the membership record. `change` copies the value into the record. A
     /// failed write is retried with backoff, using the latest value.
-    async fn persist_updates<T: Clone>(
+    pub(crate) async fn persist_updates<T: Clone>(
         self,
         mut updates: watch::Receiver<T>,
         change: impl Fn(&mut Membership, &T),
@@ -130,6 +130,7 @@ mod tests {
             runtime: crate::runtime_choice::NodeRuntime::Native,
             leaving: false,
             forcing: false,
+            joined_through: crate::state::JoinAddresses::default(),
             cluster_version: mesh_core::version::VersionRange::SUPPORTED.min,
         }
     }

@@ -30,7 +30,7 @@ pub async fn gather(config: &Config, membership: &Membership) -> NodeFacts {
         hostname: String::new(),
         data_path_addr: membership.data_path_addr,
         path_mtu: 0,
-        manager_addresses: [].into(),
+        manager_addresses: membership.joined_through.ips(),
         uplinks: Vec::new(),
         resolver: ResolverConfig::default(),
     };
@@ -73,7 +73,8 @@ pub async fn follow(
 ) {
     let (addresses, config) = (&addresses, &config);
     let poll = |known| async move {
-        refresh(NodeFacts { data_path_addr: addresses.poll().await, ..known }, config).await
+        let Membership { data_path_addr, joined_through, .. } = addresses.poll().await;
+        refresh(NodeFacts { data_path_addr, manager_addresses: joined_through.ips(), ..known }, config).await
     };
     stop.run_until_cancelled(report_changes(facts, agent, poll)).await;
 }

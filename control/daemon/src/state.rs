@@ -1,6 +1,7 @@
 //! The layout of the data directory and the persisted cluster membership (`node.json`). The node is in a cluster if and
 //! only if that file exists.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::fs;
 use std::io;
@@ -56,6 +57,8 @@ pub struct Membership {
     pub address_origins: Origins,
     /// Last known addresses of the managers.
     pub managers: Vec<SocketAddr>,
+    #[serde(default)]
+    pub joined_through: JoinAddresses,
     /// Runtime that runs this node's tasks.
     pub runtime: NodeRuntime,
     /// Whether the node is in the middle of leaving the cluster. If the daemon restarts, it finishes leaving.
@@ -87,6 +90,33 @@ impl Membership {
         (self.listen_addr, self.data_path_addr) = (listen, data_path);
         (self.advertise_addr, self.advertise_port) = (advertise, Some(advertise_port));
         self.address_origins = origins;
+    }
+}
+
+/// The names and addresses that were passed to `swarm join` and that no manager advertised. A node at another site may
+/// have no other way to reach the managers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinAddresses {
+    /// Entries of the form `HOST:PORT`.
+    pub remotes: Vec<String>,
+    /// The result of the last successful lookup of `remotes`.
+    pub resolved: Vec<SocketAddr>,
+}
+
+impl JoinAddresses {
+    /// Maximum number of remotes, and of addresses that the tunnel probes.
+    const MAX: usize = 8;
+
+    /// Keeps those of `remotes` that are not `advertised`. The leader keeps the advertised addresses up to date.
+    pub fn new(remotes: &[String], advertised: &[SocketAddr]) -> Self {
+        let others =
+            remotes.iter().filter(|remote| !remote.parse().is_ok_and(|addr| advertised.contains(&addr)));
+        Self { remotes: others.take(Self::MAX).cloned().collect(), resolved: Vec::new() }
+    }
+
+    /// Returns the value of [`mesh_agent::facts::NodeFacts::manager_addresses`].
+    pub fn ips(&self) -> BTreeSet<IpAddr> {
+        self.resolved.iter().map(SocketAddr::ip).take(Self::MAX).collect()
     }
 }
 
@@ -299,6 +329,7 @@ mod tests {
             runtime: NodeRuntime::Native,
             leaving: false,
             forcing: false,
+            joined_through: JoinAddresses::default(),
             cluster_version: VersionRange::SUPPORTED.min,
         }
     }

@@ -1,6 +1,5 @@
 //! Tests of certificate renewal, role changes, root rotation and expiry, over real TLS and with an adjustable clock.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
@@ -35,7 +34,6 @@ struct Node {
     /// Offset of the node's clock from the system clock, in seconds.
     ahead: Arc<AtomicU64>,
     role_spec: watch::Sender<Option<NodeRoleSpec>>,
-    _managers: watch::Sender<Vec<SocketAddr>>,
     _phase: watch::Sender<ManagerPhase>,
     dir: TempDir,
 }
@@ -64,7 +62,7 @@ impl Node {
         files.save_trust(&tls.trusted()).unwrap();
         let keys = Keys::joined(files.clone(), identity).unwrap();
         let (role_spec, role_spec_seen) = watch::channel(None);
-        let (managers, known) = watch::channel(vec![cluster.addr()]);
+        let known = mesh_rpc::known_managers::KnownManagers::new(vec![cluster.addr()]);
         let (phase, phase_rx) = watch::channel(phase);
         let ahead = Arc::new(AtomicU64::new(0));
         let clock = Arc::clone(&ahead);
@@ -78,7 +76,7 @@ impl Node {
             clock: Arc::new(move || SystemTime::now() + Duration::from_secs(clock.load(Ordering::SeqCst))),
             reported_pem: None,
         };
-        Self { renewing, tls, ahead, role_spec, _managers: managers, _phase: phase, dir }
+        Self { renewing, tls, ahead, role_spec, _phase: phase, dir }
     }
 
     fn id(&self) -> NodeId {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use futures_util::TryStreamExt;
 use ipnet::IpNet;
-use netlink_packet_route::address::{AddressAttribute, AddressMessage};
+use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 
 use super::{Mac, Netlink, NetlinkError};
 
@@ -30,12 +30,26 @@ impl Netlink {
 
     /// Returns the addresses of all links, keyed by interface index. Links without addresses are omitted.
     pub async fn all_addresses(&self) -> Result<BTreeMap<u32, Vec<IpNet>>, NetlinkError> {
-        let listed = self.handle.address().get().execute().try_collect::<Vec<AddressMessage>>().await;
         let mut all = BTreeMap::<_, Vec<_>>::new();
-        for message in listed.map_err(|error| NetlinkError::new("list addresses".to_owned(), error))? {
+        for message in self.list_addresses().await? {
             all.entry(message.header.index).or_default().extend(read_address(&message));
         }
         Ok(all)
+    }
+
+    /// Returns the IPv6 addresses that are temporary (RFC 8981), deprecated or tentative (RFC 4862).
+    pub async fn unstable_addresses(&self) -> Result<Vec<IpAddr>, NetlinkError> {
+        // `IFA_F_TEMPORARY` has the value of `IFA_F_SECONDARY`.
+        let flags =
+            AddressHeaderFlags::Secondary | AddressHeaderFlags::Deprecated | AddressHeaderFlags::Tentative;
+        let all = self.list_addresses().await?;
+        let unstable = all.iter().filter(|message| message.header.flags.intersects(flags));
+        Ok(unstable.filter_map(read_address).map(|net| net.addr()).filter(IpAddr::is_ipv6).collect())
+    }
+
+    async fn list_addresses(&self) -> Result<Vec<AddressMessage>, NetlinkError> {
+        let listed = self.handle.address().get().execute().try_collect().await;
+        listed.map_err(|error| NetlinkError::new("list addresses".to_owned(), error))
     }
 
     /// Removes an address from a link. Returns `false` if the link did not have it.

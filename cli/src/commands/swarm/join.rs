@@ -11,6 +11,8 @@ use crate::prompt::read_secret;
 /// Arguments of `meshctl swarm join`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  meshctl swarm join --token SWMTKN-1-… 192.0.2.11:2377\n  \
+    meshctl swarm join --token SWMTKN-1-… manager.example.com\n  \
+    meshctl swarm join --token SWMTKN-1-… '[2001:db8::11]:2377'\n  \
     meshctl swarm join --token - 192.0.2.11:2377 < token.txt")]
 pub struct JoinArgs {
     /// Token for entry into the swarm. Use '-' to read the token from STDIN, so that it is not in the process list
@@ -32,7 +34,7 @@ pub struct JoinArgs {
     /// otherwise [default: the value of meshd --runtime, or auto]
     #[arg(long, value_name = "RUNTIME", value_parser = ["auto", "docker", "native"])]
     runtime: Option<String>,
-    /// Address of a manager
+    /// DNS name, IPv4 address or IPv6 address of a manager. The node resolves a name again whenever it reconnects
     #[arg(value_name = "HOST:PORT")]
     remote: String,
 }
@@ -55,7 +57,9 @@ pub async fn run(args: JoinArgs, client: &Client, output: &mut Output) -> Result
         availability: args.availability,
         runtime: args.runtime.unwrap_or_default(),
     };
-    client.join(&request).await?;
+    for warning in client.join(&request).await?.warnings {
+        output.note(&format!("WARNING: {warning}"));
+    }
     let manager = client.info().await?.swarm.control_available;
     let role = if manager { "manager" } else { "worker" };
     Ok(output.line(&format!("This node joined a swarm as a {role}."))?)

@@ -2,7 +2,11 @@
 //!
 //! The leader sends the authoritative list as part of the node's assignments. That list replaces all addresses that the
 //! node knew before. Addresses learned from other sources are added, and last until the leader sends the next list.
+//!
+//! A node at another site may be unable to reach the addresses in that list. The daemon then tests the managers' other
+//! addresses, the candidates, and records those that accept connections as fallbacks.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use tokio::sync::watch;
@@ -15,12 +19,18 @@ const MAX_MANAGERS: usize = 32;
 #[derive(Debug, Clone)]
 pub struct KnownManagers {
     known: watch::Sender<Vec<SocketAddr>>,
+    candidates: watch::Sender<Vec<SocketAddr>>,
+    fallbacks: watch::Sender<BTreeSet<SocketAddr>>,
 }
 
 impl KnownManagers {
     /// Creates a list with the initial addresses `known`.
     pub fn new(known: Vec<SocketAddr>) -> Self {
-        Self { known: watch::Sender::new(known) }
+        Self {
+            known: watch::Sender::new(known),
+            candidates: watch::Sender::default(),
+            fallbacks: watch::Sender::default(),
+        }
     }
 
     /// Returns a receiver that is notified when the list changes.
@@ -49,6 +59,26 @@ impl KnownManagers {
             all.truncate(MAX_MANAGERS);
             all
         });
+    }
+
+    /// Returns the addresses of the managers' interfaces, which this node may or may not reach.
+    pub fn candidates(&self) -> Vec<SocketAddr> {
+        self.candidates.borrow().clone()
+    }
+
+    pub fn set_candidates(&self, candidates: Vec<SocketAddr>) {
+        self.candidates.send_replace(candidates);
+    }
+
+    /// Returns the addresses that are not in the list but have recently accepted a connection.
+    pub fn fallbacks(&self) -> Vec<SocketAddr> {
+        let known = self.now();
+        self.fallbacks.borrow().iter().copied().filter(|addr| !known.contains(addr)).collect()
+    }
+
+    /// Adds `addr` to the fallbacks or removes it.
+    pub fn set_fallback(&self, addr: SocketAddr, is_usable: bool) {
+        self.fallbacks.send_if_modified(|all| if is_usable { all.insert(addr) } else { all.remove(&addr) });
     }
 
     fn replace(&self, next: impl FnOnce(&[SocketAddr]) -> Vec<SocketAddr>) {

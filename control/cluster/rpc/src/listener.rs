@@ -286,7 +286,9 @@ impl Drop for Slot {
 
 async fn accept(listener: TcpListener, endpoint: Arc<Endpoint>) {
     loop {
-        match listener.accept().await {
+        // A dual-stack socket reports IPv4 clients with IPv4-mapped addresses.
+        let canonical = |addr: SocketAddr| SocketAddr::new(addr.ip().to_canonical(), addr.port());
+        match listener.accept().await.map(|(stream, addr)| (stream, canonical(addr))) {
             Ok((stream, addr)) if is_in_fd_reserve(&stream) && !endpoint.is_known_address(addr.ip()) => {
                 tracing::warn!(%addr, "rejected connection from an unknown address: too few file descriptors left");
             }

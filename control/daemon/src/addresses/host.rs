@@ -1,7 +1,9 @@
-//! Lists the host's IPv4 addresses, and detects the address to advertise if the user has specified none.
+//! Lists the host's addresses, and detects the address to advertise if the user has specified none.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use futures_util::future::join_all;
+use mesh_core::encryption::is_assigned_number;
 use mesh_dataplane::netlink::{Link, LinkKind, Netlink, NetlinkError};
 use mesh_dataplane::netns::Netns;
 use tokio::net::{UdpSocket, lookup_host};
@@ -11,6 +13,12 @@ use crate::error::DaemonError;
 /// Number of hexadecimal digits of the network ID in the name of a Docker bridge, such as `br-0123456789ab`.
 const DOCKER_NETWORK_ID_LEN: usize = 12;
 
+/// Maximum number of addresses of each family that a node reports for its tunnel, or uses from one DNS name.
+const PER_FAMILY_MAX: usize = 4;
+
+/// Name prefixes of the bridges behind which other programs run containers and virtual machines.
+const GUEST_BRIDGES: [&str; 6] = ["cni", "incusbr", "lxcbr", "lxdbr", "podman", "virbr"];
+
 /// The priority of a local address when the advertise address is auto-detected. Earlier variants are preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rank {
@@ -18,12 +26,13 @@ pub enum Rank {
     Physical,
     /// An address of a virtual device, such as a bond, VLAN, bridge, veth or VPN tunnel.
     Virtual,
-    /// A loopback or link-local address, or an address of an interface that is down or belongs to Docker or to the
-    /// dataplane. Auto-detection selects such an address only if it is the source address of the route to the manager.
+    /// A loopback, link-local or short-lived address, or an address of an interface that is down or belongs to Docker
+    /// or to the dataplane. Auto-detection selects such an address only if it is the source address of the route to the
+    /// manager.
     Excluded,
 }
 
-/// An IPv4 address assigned to one of the host's interfaces.
+/// An IP address assigned to one of the host's interfaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalAddress {
     /// Interface name, such as `eth0`.
@@ -35,16 +44,21 @@ pub struct LocalAddress {
 }
 
 impl LocalAddress {
-    pub(super) fn new(link: &Link, address: Ipv4Addr) -> Self {
+    pub(super) fn new(link: &Link, address: IpAddr) -> Self {
         let is_internal = link.name == "lo" || link.name.starts_with("mesh-") || is_docker_bridge(&link.name);
         let rank = match &link.kind {
-            _ if is_internal || !link.up || address.is_loopback() || address.is_link_local() => {
-                Rank::Excluded
-            }
+            _ if is_internal || !link.up || address.is_loopback() || is_link_local(address) => Rank::Excluded,
             LinkKind::Other(kind) if kind.is_empty() => Rank::Physical,
             _ => Rank::Virtual,
         };
-        Self { interface: link.name.clone(), address: address.into(), rank, has_carrier: link.carrier }
+        Self { interface: link.name.clone(), address, rank, has_carrier: link.carrier }
+    }
+}
+
+pub(super) fn is_link_local(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
     }
 }
 
@@ -53,35 +67,53 @@ fn is_docker_bridge(name: &str) -> bool {
     matches!(name, "docker0" | "docker_gwbridge") || name.strip_prefix("br-").is_some_and(is_id)
 }
 
-/// Returns the host's IPv4 addresses, in the order of their interface indexes. Fails if a netlink request fails.
+/// Returns the host's addresses, in the order of their interface indexes. Omits the node's assigned number, and IPv6
+/// loopback and link-local addresses. Fails if a netlink request fails.
 pub async fn local_addresses() -> Result<Vec<LocalAddress>, DaemonError> {
     read_addresses().await.map_err(|error| DaemonError::part("reading the host's addresses", &error))
 }
 
 async fn read_addresses() -> Result<Vec<LocalAddress>, NetlinkError> {
     let netlink = Netlink::open(&Netns::current()?)?;
+    let (all, unstable) = (netlink.all_addresses().await?, netlink.unstable_addresses().await?);
     let mut found = Vec::new();
-    for (index, nets) in netlink.all_addresses().await? {
+    for (index, nets) in all {
         for net in nets {
-            if let IpAddr::V4(address) = net.addr()
+            let address = net.addr();
+            if (address.is_ipv4() || !(address.is_loopback() || is_link_local(address)))
                 && let Some(link) = netlink.link_at(index).await?
+                && !(link.name == "lo" && is_assigned_number(address))
             {
-                found.push(LocalAddress::new(&link, address));
+                let local = LocalAddress::new(&link, address);
+                let rank = if unstable.contains(&address) { Rank::Excluded } else { local.rank };
+                found.push(LocalAddress { rank, ..local });
             }
         }
     }
     Ok(found)
 }
 
+/// Resolves `remote` (`HOST:PORT`). IPv4 addresses come first, because only they work without encryption. Fails if the
+/// name cannot be resolved.
+pub async fn look_up(remote: &str) -> std::io::Result<Vec<SocketAddr>> {
+    Ok(first_of_each_family(lookup_host(remote).await?, SocketAddr::is_ipv4))
+}
+
+/// Resolves each of `remotes` with [`look_up`]. Skips names that cannot be resolved.
+pub async fn look_up_all(remotes: &[String]) -> Vec<SocketAddr> {
+    join_all(remotes.iter().map(|remote| look_up(remote))).await.into_iter().flatten().flatten().collect()
+}
+
 /// Returns the local source address that the host would use to reach `remotes` (`HOST:PORT`). Uses the first remote
-/// that has an IPv4 route, and sends no packet to it.
+/// that has a route, and sends no packet to it.
 pub async fn route_source(remotes: &[String]) -> Option<IpAddr> {
-    for remote in remotes {
-        for addr in lookup_host(remote).await.into_iter().flatten().filter(SocketAddr::is_ipv4) {
-            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await.ok()?;
-            if socket.connect(addr).await.is_ok() {
-                return Some(socket.local_addr().ok()?.ip());
-            }
+    for addr in look_up_all(remotes).await {
+        let any: IpAddr =
+            if addr.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        if let Ok(socket) = UdpSocket::bind((any, 0)).await
+            && socket.connect(addr).await.is_ok()
+        {
+            return Some(socket.local_addr().ok()?.ip());
         }
     }
     None
@@ -94,7 +126,7 @@ pub struct Host<'a> {
     /// The interfaces that `--uplink` specifies. If there are any, only their addresses are considered.
     pub uplinks: &'a [String],
     /// The source address of the route to the manager through which the node joins. `None` for `swarm init`, if the
-    /// user specified an advertise address, or if there is no IPv4 route to a manager.
+    /// user specified an advertise address, or if there is no route to a manager.
     pub route_source: Option<IpAddr>,
 }
 
@@ -108,7 +140,11 @@ impl Host<'_> {
         let is_allowed = |it: &&LocalAddress| self.uplinks.is_empty() || self.uplinks.contains(&it.interface);
         let allowed = self.addresses.iter().filter(is_allowed);
         if let Some(routed) = allowed.clone().find(|local| Some(local.address) == self.route_source) {
-            return Ok(routed.address);
+            // The kernel prefers a temporary IPv6 address as the source, but that address expires within days.
+            let is_unstable = routed.address.is_ipv6() && routed.rank == Rank::Excluded;
+            let siblings =
+                allowed.filter(|it| is_unstable && it.address.is_ipv6() && it.interface == routed.interface);
+            return Ok(candidates(siblings).first().unwrap_or(&routed).address);
         }
         match candidates(allowed).as_slice() {
             [] => Err(DaemonError::NoAddress),
@@ -121,10 +157,30 @@ impl Host<'_> {
     }
 }
 
-/// Returns those of `addresses` that have the best rank, unless that rank is [`Rank::Excluded`].
+/// Returns those of `addresses` that have the best rank, unless that rank is [`Rank::Excluded`]. IPv6 addresses count
+/// only if there is no usable IPv4 address.
 pub(super) fn candidates<'a>(
     addresses: impl Iterator<Item = &'a LocalAddress> + Clone,
 ) -> Vec<&'a LocalAddress> {
-    let best = addresses.clone().map(|local| local.rank).min().filter(|rank| *rank != Rank::Excluded);
-    addresses.filter(|local| Some(local.rank) == best).collect()
+    let order = |local: &LocalAddress| (local.address.is_ipv6(), local.rank);
+    let best = addresses.clone().filter(|local| local.rank != Rank::Excluded).map(order).min();
+    addresses.filter(|local| Some(order(local)) == best).collect()
+}
+
+/// Returns the addresses in `machine` at which other hosts may reach this host. Addresses of NICs take precedence.
+pub(super) fn reachable(machine: &[LocalAddress]) -> Vec<IpAddr> {
+    let is_for_guests =
+        |it: &LocalAddress| GUEST_BRIDGES.iter().any(|prefix| it.interface.starts_with(prefix));
+    let mut usable: Vec<_> = machine
+        .iter()
+        .filter(|it| it.rank != Rank::Excluded && it.has_carrier && !is_for_guests(it))
+        .collect();
+    usable.sort_by_key(|it| it.rank);
+    first_of_each_family(usable.iter().map(|it| it.address), IpAddr::is_ipv4)
+}
+
+/// Returns up to [`PER_FAMILY_MAX`] IPv4 addresses, followed by up to as many IPv6 addresses.
+fn first_of_each_family<T>(addresses: impl Iterator<Item = T>, is_ipv4: fn(&T) -> bool) -> Vec<T> {
+    let (ipv4, ipv6): (Vec<_>, Vec<_>) = addresses.partition(is_ipv4);
+    [ipv4, ipv6].into_iter().flat_map(|family| family.into_iter().take(PER_FAMILY_MAX)).collect()
 }

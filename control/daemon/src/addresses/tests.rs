@@ -97,6 +97,7 @@ fn manager_address_is_validated_and_port_defaults_to_2377() {
         ("n1.example", "n1.example:2377"),
         ("n1:2400", "n1:2400"),
         ("::1", "[::1]:2377"),
+        ("[2001:db8::1]", "[2001:db8::1]:2377"),
     ] {
         assert_eq!(remote(text).unwrap(), addr);
     }
@@ -199,4 +200,33 @@ fn data_path_needs_address_and_carrier() {
     assert!(addresses.has_data_path(&machine) && !addresses.has_data_path(&host("eth0=192.0.2.11")));
     machine[2].has_carrier = false;
     assert!(!addresses.has_data_path(&machine));
+}
+
+#[test]
+fn ipv6_only_node_uses_stable_address() {
+    let mut addresses = host("docker0=172.17.0.1 eth0=2001:db8::bad eth0=2001:db8::1");
+    addresses[2].rank = Rank::Excluded;
+    let machine = Host { addresses: &addresses, uplinks: &[], route_source: Some(addresses[2].address) };
+    let joined = Addresses::resolve(NONE, NONE, machine).unwrap();
+    assert_eq!([joined.advertise, joined.data_path], [addresses[3].address; 2]);
+    let moved = joined.follow(&host("eth0=192.0.2.11 eth0=2001:db8:1::1 eth0=fd00::1"));
+    assert_eq!(moved.data_path.to_string(), "2001:db8:1::1");
+}
+
+#[test]
+fn dual_stack_node_stays_on_ipv4() {
+    for request in [NONE, advertise("eth0")] {
+        let addresses =
+            init(request, NONE, "eth0=2001:db8::1 eth0=192.0.2.11").follow(&host("eth0=2001:db8::1"));
+        assert_eq!(show(&addresses), "0.0.0.0:2377 192.0.2.11:2377 192.0.2.11");
+    }
+}
+
+#[test]
+fn tunnel_candidates_omit_host_local_addresses() {
+    let entries =
+        "wg0=10.9.0.1 docker0=172.17.0.1 virbr0=192.168.122.1 eth0=fe80::1 eth0=2001:db8::1 eth0=192.0.2.11";
+    let listed = |request| format!("{:?}", init(request, NONE, entries).tunnel_candidates(&host(entries)));
+    assert_eq!(listed(NONE), "[192.0.2.11, 10.9.0.1, 2001:db8::1]");
+    assert_eq!(listed(RequestedAddresses { data_path: Some("wg0"), ..NONE }), "[10.9.0.1]");
 }

@@ -80,6 +80,7 @@ pub fn first_membership(
         runtime,
         leaving: false,
         forcing: false,
+        joined_through: crate::state::JoinAddresses::default(),
         cluster_version: VersionRange::SUPPORTED.max,
     }
 }
@@ -97,6 +98,7 @@ pub fn first_node(
         description: config.describer.describe(),
         addr: membership.advertise_addr,
         data_path_addr: membership.data_path_addr,
+        source: None,
         manager: membership.raft_id.map(|raft_id| ManagerStatus { raft_id, addr: membership.manager_addr() }),
         issuer: authority.root().digest().0,
     }

@@ -1,20 +1,20 @@
 //! Handles `swarm join` on a cluster member that cannot reconnect by itself, because its certificate has expired or it
 //! knows no current manager address. The node keeps its node ID and its tasks.
 
-use std::net::SocketAddr;
 use std::time::SystemTime;
 
 use mesh_api_server::backend::JoinRequest;
 use mesh_core::spec::Availability;
 use mesh_identity::{JoinToken, UnixSeconds};
-use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use super::{Daemon, JOIN_TIMEOUT, changed_addresses, requested_by_join, wait_for_session};
 use crate::active_node::ActiveNode;
+use crate::addresses::look_up_all;
 use crate::error::DaemonError;
 use crate::join_client::JoinClient;
 use crate::runtime_choice::NodeRuntime;
+use crate::state::JoinAddresses;
 
 impl Daemon {
     /// Reconnects `member` to its cluster through the managers at `remotes`, and applies the node addresses in
@@ -39,11 +39,11 @@ impl Daemon {
         self.check_unchanged(request, membership.runtime)?;
         let addresses =
             changed_addresses(&self.inner.config, &membership, requested_by_join(request)).await?;
-        let managers = resolve(&remotes).await;
+        let managers = look_up_all(&remotes).await;
         if is_expired {
             let join_client = JoinClient {
                 describer: self.inner.config.describer.clone(),
-                remotes,
+                remotes: remotes.clone(),
                 token,
                 addresses: addresses.clone(),
                 listen_error: (!member.is_manager()).then(|| "this node is a worker".to_owned()),
@@ -66,7 +66,9 @@ impl Daemon {
         member.managers().add(&managers);
         wait_for_session(member, JOIN_TIMEOUT).await;
         if is_expired || member.session().borrow().is_open() {
-            Ok(())
+            // The session has replaced the list of managers with the addresses that they advertise.
+            let through = JoinAddresses::new(&remotes, &member.managers().now());
+            member.membership().change(|it| it.joined_through.remotes = through.remotes).await
         } else {
             Err(DaemonError::RejoinTimeout)
         }
@@ -91,13 +93,4 @@ impl Daemon {
         let reason = format!("a node that rejoins its cluster keeps this setting; {hint}");
         Err(DaemonError::InvalidField { field, value: value.to_owned(), reason })
     }
-}
-
-/// Returns the socket addresses of `remotes` (`HOST:PORT`). Skips names that cannot be resolved.
-async fn resolve(remotes: &[String]) -> Vec<SocketAddr> {
-    let mut addrs = Vec::new();
-    for remote in remotes {
-        addrs.extend(lookup_host(remote).await.into_iter().flatten());
-    }
-    addrs
 }

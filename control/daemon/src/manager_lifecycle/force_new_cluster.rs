@@ -84,6 +84,7 @@ impl ManagerSupervisor {
             .change(|membership| {
                 (membership.forcing, membership.role) = (false, Role::Manager);
                 membership.managers = vec![own.addr];
+                membership.joined_through = crate::state::JoinAddresses::default();
             })
             .await?;
         self.addrs = manager_addrs(&membership);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use mesh_core::id::Entropy;
@@ -15,6 +15,7 @@ use mesh_raft::disk::{Encryption, Format};
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::priority;
 use mesh_runtime::sockets::{Listener, PortHolder, listeners};
+use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpListener, TcpSocket};
 
 use crate::error::DaemonError;
@@ -79,8 +80,26 @@ pub async fn listen(addr: SocketAddr) -> Result<TcpListener, DaemonError> {
 
 /// Opens a listening socket with `SO_REUSEPORT`. The option is needed because the DNS server process (`mesh_dns`) also
 /// binds this port, to reserve it while the daemon restarts.
+///
+/// As in Docker, 0.0.0.0 also covers IPv6 if the host supports it.
 fn open(addr: SocketAddr) -> io::Result<TcpListener> {
+    if addr.ip() != Ipv4Addr::UNSPECIFIED {
+        return bind(addr);
+    }
+    bind((Ipv6Addr::UNSPECIFIED, addr.port()).into()).or_else(|error| {
+        let listener = bind(addr)?;
+        if error.kind() == io::ErrorKind::AddrInUse {
+            tracing::warn!(%addr, "another process uses the cluster port on IPv6; listening only on IPv4");
+        }
+        Ok(listener)
+    })
+}
+
+fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
     let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    if addr.is_ipv6() {
+        setsockopt(&socket, sockopt::Ipv6V6Only, &false)?;
+    }
     socket.set_reuseaddr(true)?;
     socket.set_reuseport(true)?;
     socket.bind(addr)?;

@@ -98,6 +98,7 @@ impl Node {
             managers: vec![addr],
             leaving: false,
             forcing: false,
+            joined_through: meshd::state::JoinAddresses::default(),
             cluster_version: VersionRange::SUPPORTED.min,
         };
         let own = LocalManager { raft_id: manager_lifecycle::FIRST_MANAGER, addr };
@@ -227,7 +228,7 @@ impl Node {
             keys: keys.clone(),
             files: state.identity(),
             tls,
-            managers: managers.watch(),
+            managers: managers.clone(),
             role_spec: agent.role_spec.clone(),
             phase: lifecycle.phase(),
             clock: system_clock(),

@@ -2,10 +2,10 @@
 //! resume with incremental updates. Performs no I/O.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate, GapError};
+use mesh_core::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate, GapError};
 use mesh_core::id::NodeId;
 
 use super::saved_state::SavedState;
@@ -23,13 +23,24 @@ pub struct AssignmentCursor {
     heartbeat: Duration,
     /// Addresses of the managers.
     addresses: BTreeMap<NodeId, SocketAddr>,
+    /// Interface addresses of all nodes, because any node can be promoted.
+    candidates: BTreeMap<NodeId, Vec<IpAddr>>,
+}
+
+fn candidates(set: &AssignmentSet) -> BTreeMap<NodeId, Vec<IpAddr>> {
+    set.peers.iter().map(|(node, peer)| (*node, peer.candidates.clone())).collect()
 }
 
 impl AssignmentCursor {
     /// Creates a cursor from the state that the agent saved before the daemon restarted.
     pub fn after(saved: &SavedState) -> Self {
         let heartbeat = saved.set.settings.heartbeat.max(HEARTBEAT_MIN);
-        Self { version: saved.version, heartbeat, addresses: saved.set.managers.clone() }
+        Self {
+            version: saved.version,
+            heartbeat,
+            addresses: saved.set.managers.clone(),
+            candidates: candidates(&saved.set),
+        }
     }
 
     /// Returns the interval between heartbeats.
@@ -40,6 +51,14 @@ impl AssignmentCursor {
     /// Returns the known manager addresses.
     pub fn managers(&self) -> Vec<SocketAddr> {
         self.addresses.values().copied().collect()
+    }
+
+    /// Returns the addresses of the managers' interfaces, each with the port that its manager advertises.
+    pub fn manager_candidates(&self) -> Vec<SocketAddr> {
+        let all = self.addresses.iter().flat_map(|(node, addr)| {
+            self.candidates.get(node).into_iter().flatten().map(|ip| SocketAddr::new(*ip, addr.port()))
+        });
+        all.collect()
     }
 
     /// Decides whether a new session can resume with incremental updates. `held` is the version and digest of the
@@ -64,6 +83,7 @@ impl AssignmentCursor {
             AssignmentUpdate::Full { set, .. } => {
                 self.heartbeat = set.settings.heartbeat.max(HEARTBEAT_MIN);
                 self.addresses.clone_from(&set.managers);
+                self.candidates = candidates(set);
             }
             AssignmentUpdate::Increment { from, changes, .. } => {
                 if self.version != *from {
@@ -71,6 +91,12 @@ impl AssignmentCursor {
                 }
                 if let Some(settings) = &changes.settings {
                     self.heartbeat = settings.heartbeat.max(HEARTBEAT_MIN);
+                }
+                for (node, peer) in &changes.peers {
+                    match peer {
+                        Some(peer) => self.candidates.insert(*node, peer.candidates.clone()),
+                        None => self.candidates.remove(node),
+                    };
                 }
                 for (node, addr) in &changes.managers {
                     match addr {
@@ -87,7 +113,7 @@ impl AssignmentCursor {
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::assignment::{AssignmentChanges, AssignmentSet, ClusterSettings};
+    use mesh_core::assignment::{AssignmentChanges, ClusterSettings};
 
     use super::*;
 

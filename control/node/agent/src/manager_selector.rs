@@ -36,6 +36,8 @@ pub enum SelectorAction {
 #[derive(Debug)]
 pub struct ManagerSelector {
     node: NodeId,
+    /// Further addresses of the managers. They are tried last, unless one of them had the most recent stable session.
+    pub fallbacks: Vec<SocketAddr>,
     preferred: Option<SocketAddr>,
     tried: BTreeSet<SocketAddr>,
     backoff: Backoff,
@@ -45,6 +47,7 @@ impl ManagerSelector {
     pub fn new(node: NodeId) -> Self {
         Self {
             node,
+            fallbacks: Vec::new(),
             preferred: None,
             tried: BTreeSet::new(),
             backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
@@ -53,7 +56,7 @@ impl ManagerSelector {
 
     /// Returns the next action, or `None` if `managers` is empty.
     pub fn next(&mut self, managers: &[SocketAddr], entropy: &mut dyn Entropy) -> Option<SelectorAction> {
-        let left = managers.iter().filter(|manager| !self.tried.contains(manager));
+        let left = managers.iter().chain(&self.fallbacks).filter(|manager| !self.tried.contains(manager));
         if let Some(manager) = left.min_by_key(|manager| self.rank(manager)) {
             return Some(SelectorAction::Connect(*manager));
         }
@@ -84,10 +87,10 @@ impl ManagerSelector {
         self.tried.insert(manager);
     }
 
-    fn rank(&self, manager: &SocketAddr) -> (bool, u64) {
+    fn rank(&self, manager: &SocketAddr) -> (bool, bool, u64) {
         let mut hasher = DefaultHasher::new();
         (self.node, manager).hash(&mut hasher);
-        (self.preferred != Some(*manager), hasher.finish())
+        (self.preferred != Some(*manager), self.fallbacks.contains(manager), hasher.finish())
     }
 }
 

@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use ipnet::{IpNet, Ipv4Net};
+use mesh_core::encryption::is_assigned_number;
 use mesh_core::engine_info::EngineInfo;
 use mesh_core::label::Parsed;
 use mesh_core::object::{NodeDescription, VolumeReport};
@@ -95,10 +96,12 @@ pub fn hostname() -> String {
 }
 
 /// Returns the IPv4 addresses at which other machines may reach this node, in ascending order.
-fn addresses() -> Vec<Ipv4Addr> {
+pub fn addresses() -> Vec<Ipv4Addr> {
     let all = getifaddrs().inspect_err(|error| tracing::warn!(%error, "cannot list the node's addresses"));
     let ipv4 = all.into_iter().flatten().filter_map(|it| Some(it.address?.as_sockaddr_in()?.ip()));
-    let found: BTreeSet<_> = ipv4.filter(|it| !it.is_loopback() && !it.is_link_local()).collect();
+    let found: BTreeSet<_> = ipv4
+        .filter(|it| !it.is_loopback() && !it.is_link_local() && !is_assigned_number((*it).into()))
+        .collect();
     found.into_iter().collect()
 }
 

@@ -161,8 +161,10 @@ pub async fn keep(
         state,
         end: end.clone(),
     };
+    keeper.managers.set_candidates(keeper.cursor.manager_candidates());
     loop {
         let known = keeper.managers.now();
+        selector.fallbacks = keeper.managers.fallbacks();
         match selector.next(&known, &mut SystemEntropy) {
             None => return,
             Some(SelectorAction::Wait(wait)) => tokio::select! {
@@ -212,6 +214,7 @@ impl SessionKeeper {
     /// Updates the list of known managers with the addresses in the latest assignments.
     fn update_managers(&self) {
         self.managers.assign(self.cursor.managers());
+        self.managers.set_candidates(self.cursor.manager_candidates());
     }
 }
 
