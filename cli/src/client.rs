@@ -9,7 +9,7 @@ use mesh_api::engine::image::{ImageRemoval, ImageSummary, ImagesPruned, Progress
 use mesh_api::engine::network::{Network, NetworkCreate, NetworkCreated, NetworksPruned};
 use mesh_api::engine::node::{Node, NodeSpec};
 use mesh_api::engine::service::{JobStatus, Service, ServiceSpec};
-use mesh_api::engine::swarm::{InitRequest, JoinRequest, Swarm, SwarmSpec, UnlockKey};
+use mesh_api::engine::swarm::{InitRequest, JoinRequest, JoinResponse, Swarm, SwarmSpec, UnlockKey};
 use mesh_api::engine::system::{SystemInfo, VersionResponse};
 use mesh_api::engine::task::Task;
 use mesh_api::engine::volume::{Volume, VolumeCreate, VolumeList, VolumesPruned};
@@ -131,8 +131,8 @@ impl Client {
     }
 
     /// Sends `POST /swarm/join`.
-    pub async fn join(&self, request: &JoinRequest) -> Result<(), CliError> {
-        self.http.post::<Value>("/swarm/join", request).await.map(|_| ())
+    pub async fn join(&self, request: &JoinRequest) -> Result<JoinResponse, CliError> {
+        self.http.post("/swarm/join", request).await
     }
 
     /// Sends `POST /swarm/leave`.

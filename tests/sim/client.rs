@@ -156,6 +156,7 @@ pub fn join(store: &Store, agent: &Agent, now: Timestamp) -> Option<Transaction>
         description: agent.description(),
         addr: agent.address(),
         data_path_addr: agent.address(),
+        source: None,
         manager: None,
         issuer: [1; 32],
     };

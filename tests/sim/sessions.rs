@@ -199,7 +199,7 @@ impl World {
             description,
             addr,
             data_path_addr: addr,
-            source: Some(addr),
+            source: Some(mesh_core::leader::Source::direct(addr)),
             held,
         })
     }

@@ -342,6 +342,7 @@ pub fn first_store(rng: &mut Rng) -> Store {
         description: NodeDescription { hostname: "m1".to_owned(), ..NodeDescription::default() },
         addr,
         data_path_addr: addr,
+        source: None,
         manager: None,
         issuer: [1; 32],
     };

@@ -106,6 +106,7 @@ fn settings(cluster: &Swarm) -> Vec<String> {
         format!(" Default Address Pool: {}", cluster.default_addr_pool.join("  ")),
         format!(" SubnetSize: {}", cluster.subnet_size),
         format!(" Data Path Port: {}", cluster.data_path_port),
+        format!(" Encryption: {}", cluster.encryption.stage),
         " Orchestration:".to_owned(),
         format!(
             "  Task History Retention Limit: {}",

@@ -2,6 +2,7 @@
 
 mod backup;
 mod ca;
+mod encryption;
 mod init;
 mod join;
 mod join_token;

@@ -24,7 +24,9 @@ async fn init_prints_join_and_unlock_instructions() {
     ]);
     assert_eq!(
         daemon.meshctl(&["swarm", "init", "--autolock", "--cert-expiry", "720h"]).await,
-        "Swarm initialized: current node (n1id) is now a manager.\n\n\
+        "Swarm initialized: current node (n1id) is now a manager.\n\
+         Encryption between nodes is off, because this node advertises a private address.\n\
+         If the network is not trusted, run 'meshctl swarm update --encryption on'.\n\n\
          To add a worker to this swarm, run the following command:\n\n    \
          meshctl swarm join --token SWMTKN-1-w 192.0.2.11:2377\n\n\
          To add a manager to this swarm, run 'meshctl swarm join-token manager' and follow the instructions.\n\n\
@@ -202,4 +204,20 @@ async fn join_command_sends_its_options_and_prints_node_role() {
     for part in [r#""Availability":"drain""#, r#""DataPathAddr":"eth1""#, r#""RemoteAddrs":["192.0.2.11"]"#] {
         assert!(sent.contains(part), "{sent}");
     }
+}
+
+#[tokio::test]
+async fn encryption_update_waits_and_names_down_nodes() {
+    let swarm =
+        |status| format!(r#"{{"Spec":{{"Labels":{{"mesh.encryption":"on"}}}},"Encryption":{status}}}"#);
+    let daemon = FakeDaemon::new(&[
+        ("GET /swarm", 200, SWARM),
+        ("GET /swarm", 200, &swarm(r#"{"Stage":"on","Waiting":["n2"]}"#)),
+        ("GET /swarm", 200, &swarm(r#"{"Stage":"on","DownNodes":["n3"]}"#)),
+        ("POST /swarm/update", 200, ""),
+    ]);
+    let output = daemon.meshctl(&["swarm", "update", "--encryption", "on"]).await;
+    assert!(output.contains("node n3 is down") && output.contains("nodes is on."), "{output}");
+    let output = daemon.meshctl(&["swarm", "update", "--encryption", "off"]).await;
+    assert!(output.contains("encryption was not turned off"), "{output}");
 }

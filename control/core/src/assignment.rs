@@ -167,7 +167,7 @@ pub struct PeerView {
     /// [`EngineInfo`](crate::engine_info::EngineInfo).
     #[n(2)]
     pub public_keys: Vec<String>,
-    /// All IPv4 addresses that the node reports as its own.
+    /// All IPv4 addresses that the node reports as its own, and the addresses that NAT maps to the node.
     #[cbor(n(3), tag(60003), skip_if = "mesh_encoding::is_default")]
     pub addresses: Vec<Ipv4Addr>,
     /// Whether the managers have no proof that `address` belongs to the node.
@@ -179,7 +179,7 @@ pub struct PeerView {
     /// The addresses at which the node's tunnel may be reachable. The list is empty while encryption is off.
     #[cbor(n(6), tag(60003), skip_if = "mesh_encoding::is_default")]
     pub candidates: Vec<IpAddr>,
-    /// Whether the node is down. It is set only in the stages of encryption that test paths.
+    /// Whether the node is down. It is never set while encryption is off.
     #[cbor(n(7), tag(60003), skip_if = "mesh_encoding::is_default")]
     pub is_away: bool,
 }

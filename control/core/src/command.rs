@@ -22,6 +22,7 @@ mod service;
 mod stack;
 #[cfg(test)]
 mod tests;
+pub(crate) mod tunnel;
 mod user;
 mod validate;
 mod volume;
@@ -39,7 +40,7 @@ pub use network::{create_network, remove_network, set_attachable, subnet_warning
 pub use node::{
     JoinNode, join_node, leave_cluster, record_certificate, rejoin_node, remove_node, update_node,
 };
-pub(crate) use node::{check_data_path_is_free, check_host_addresses, other_node_with_hostname};
+pub(crate) use node::{check_data_path_as_number, check_host_addresses, other_node_with_hostname};
 pub(crate) use quorum::has_quorum;
 pub use raft_members::{enter_raft, force_new_cluster, leave_raft};
 pub use rebalance::rebalance_service;

@@ -20,7 +20,7 @@ mod network_members;
 mod node_view;
 mod policies;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -227,7 +227,12 @@ impl Dispatcher {
         updates
     }
 
-    fn cluster(&self, entry: Entry<'_>, updates: &mut ChangesByNode, delta: &Delta<Cluster>) {
+    fn cluster(&mut self, entry: Entry<'_>, updates: &mut ChangesByNode, delta: &Delta<Cluster>) {
+        let [old, new] =
+            [entry.before, entry.after].map(|store| (store.encryption(), store.cluster_version()));
+        if old != new {
+            entry.after.nodes().for_each(|node| self.queue_peer(entry, updates, node.id));
+        }
         let [old, new] = [&delta.old, &delta.new].map(|side| side.as_deref().map(node_view::settings));
         if old != new {
             self.to_all(updates, |changes| changes.settings = new);
@@ -262,13 +267,7 @@ impl Dispatcher {
 
     fn node(&mut self, entry: Entry<'_>, updates: &mut ChangesByNode, delta: &Delta<Node>) {
         let Some(id) = delta.new.as_ref().or(delta.old.as_ref()).map(|node| node.id) else { return };
-        let [old, new] = [&delta.old, &delta.new].map(|side| side.as_deref().and_then(node_view::peer));
-        if old != new {
-            self.directory = None;
-            self.to_all(updates, |changes| {
-                changes.peers.insert(id, new.clone());
-            });
-        }
+        self.queue_peer(entry, updates, id);
         let [old, new] = [&delta.old, &delta.new].map(|side| {
             side.as_deref().map(|node| {
                 (node_view::is_down_or_left(node), &node.description.hostname, &node.description.arch)
@@ -287,6 +286,17 @@ impl Dispatcher {
         let [old, new] = [&delta.old, &delta.new].map(|side| side.as_deref().map(|node| node.spec.role));
         if old != new && self.convergence.session(id).is_some() {
             updates.entry(id).or_default().role_spec = Some(node_view::role_spec(entry.after, id));
+        }
+    }
+
+    /// Sends the view of node `id` to all nodes, if `entry` has changed it.
+    fn queue_peer(&mut self, entry: Entry<'_>, updates: &mut ChangesByNode, id: NodeId) {
+        let [old, new] = [entry.before, entry.after].map(|store| node_view::peer(store, store.node(id)?));
+        if old != new {
+            self.directory = None;
+            self.to_all(updates, |changes| {
+                changes.peers.insert(id, new.clone());
+            });
         }
     }
 

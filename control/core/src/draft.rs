@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::id::Entropy;
-use crate::object::{EndpointId, Network, Node, Service, Task, TaskState, Volume, VolumeSet};
+use crate::object::{Cluster, EndpointId, Network, Node, Service, Task, TaskState, Volume, VolumeSet};
 use crate::store::{Change, Delta, Expect, Key, Object, Store, TRANSACTION_MAX, Transaction, Write};
 use crate::time::Timestamp;
 
@@ -87,6 +87,13 @@ impl<'a> Draft<'a> {
         if old.as_deref() != Some(&task) {
             self.change(Key::Task(task.id), Change::Task(Delta { old, new: Some(Arc::new(task)) }));
         }
+    }
+
+    /// Stores the cluster object. The same draft must not allocate endpoints, because this write would then advance
+    /// the endpoint counter before the tasks are written.
+    pub(crate) fn put_cluster(&mut self, cluster: Cluster) {
+        let old = self.store.cluster().cloned();
+        self.change(Key::Cluster, Change::Cluster(Delta { old, new: Some(Arc::new(cluster)) }));
     }
 
     pub(crate) fn put_node(&mut self, node: Node) {

@@ -47,6 +47,20 @@ pub struct EngineInfo {
 }
 
 impl EngineInfo {
+    /// Returns whether the node has applied `stage`, and reaches its peers over the paths that `stage` tests.
+    pub fn has_completed(&self, stage: Stage) -> bool {
+        self.encryption_stage.unwrap_or_default() == stage
+            && (!stage.tests_paths() || self.unreachable_peers.is_empty())
+    }
+
+    /// Replaces the public keys in `labels`, and keeps the labels that this release does not know.
+    pub(crate) fn set_public_keys(labels: &mut Parsed<Self>, keys: &[String]) {
+        labels.edit(|labels| {
+            labels.remove(PUBLIC_KEYS);
+            labels.extend((!keys.is_empty()).then(|| (PUBLIC_KEYS.to_owned(), join(keys))));
+        });
+    }
+
     /// Returns the facts as engine labels. Empty fields are omitted, and lists are truncated after 32 entries.
     pub fn to_labels(&self) -> Parsed<Self> {
         let Self {

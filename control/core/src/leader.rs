@@ -18,6 +18,7 @@
 
 mod clock_skew;
 mod departure_tracker;
+mod encryption;
 mod event;
 mod in_flight;
 mod liveness;
@@ -33,7 +34,7 @@ mod volume_tracker;
 mod volumes;
 
 pub use crate::dispatch::Convergence;
-pub use event::{Actions, Event, SessionEnd};
+pub use event::{Actions, Event, SessionEnd, Source};
 
 use crate::allocate::Allocator;
 use crate::assignment::AssignmentDigest;
@@ -92,6 +93,8 @@ pub struct Leader {
     allocator: Allocator,
     scheduler: Scheduler,
     dispatcher: Dispatcher,
+    /// Whether a node or the cluster has changed since the stage of encryption was last checked.
+    recheck_encryption: bool,
     /// The time by which the caller is expected to call `step` again.
     requested_wake: Option<Timestamp>,
 }
@@ -119,6 +122,7 @@ impl Leader {
             allocator: Allocator::new(store),
             scheduler: Scheduler::new(store),
             dispatcher,
+            recheck_encryption: true,
             requested_wake: None,
         }
     }
@@ -282,6 +286,7 @@ impl Leader {
         self.store.replay(index, changes);
         self.history.push(self.store.clone(), changes);
         for change in changes {
+            self.recheck_encryption |= matches!(change, Change::Node(_) | Change::Cluster(_));
             self.skewed.observe(change, now);
             self.orphans.observe(change, now);
             self.removed_networks.observe(change);
@@ -314,6 +319,7 @@ impl Leader {
     fn has_work(&self, now: Timestamp) -> bool {
         self.planning_timers().into_iter().flatten().any(|at| at <= now)
             || self.skewed.has_work()
+            || (self.recheck_encryption && encryption::is_active(&self.store))
             || self.liveness.has_work()
             || self.reports.has_work()
             || self.removed_networks.has_work()
@@ -333,6 +339,9 @@ impl Leader {
         // If any task timestamps need correcting for clock skew, commit the corrections in a separate batch first.
         // Otherwise the other planning stages could set timers from the wrong timestamps.
         self.skewed.plan(&mut draft);
+        if std::mem::take(&mut self.recheck_encryption) {
+            encryption::plan(&mut draft);
+        }
         if draft.is_empty() {
             self.plan(&mut draft);
         }
@@ -383,6 +392,7 @@ impl Leader {
     /// Marks `object` to be reconsidered in the next batch of transactions. Call this when a batch that would have
     /// changed `object` has failed to commit.
     fn requeue(&mut self, object: &Object, now: Timestamp) {
+        self.recheck_encryption = true;
         match object {
             Object::Node(node) => {
                 self.liveness.requeue(node.id);

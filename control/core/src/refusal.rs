@@ -228,6 +228,22 @@ pub enum Refusal {
         /// The sorted host names of the nodes that still have to be upgraded.
         nodes: Vec<String>,
     },
+    #[error(
+        "{reason}, which only an encrypted cluster supports; run `meshctl swarm update --encryption on` on a \
+         manager, and try again when it has finished"
+    )]
+    EncryptionRequired { reason: crate::encryption::Reason },
+    #[error(
+        "cannot turn encryption off, because these nodes need the tunnel for NAT, IPv6 or a shared address: {}; \
+         remove them first with `meshctl node rm`",
+        nodes.join(", ")
+    )]
+    TunnelInUse { nodes: Vec<String> },
+    #[error(
+        "node {node} cannot be a manager, because it is behind NAT and other managers cannot connect to it; \
+         forward 2377/tcp and 7946/udp to the node, and restart its meshd with --advertise-addr {nat_addr}"
+    )]
+    ManagerBehindNat { node: String, nat_addr: std::net::IpAddr },
 }
 
 /// The way in which an existing service publishes a port. Port conflict errors include this value.
@@ -263,7 +279,8 @@ impl Refusal {
             | Self::ContentSize { .. }
             | Self::OnlyLabels
             | Self::ReferencesMissing { .. }
-            | Self::TargetTaken { .. } => RefusalKind::InvalidArgument,
+            | Self::TargetTaken { .. }
+            | Self::EncryptionRequired { .. } => RefusalKind::InvalidArgument,
             Self::NoCluster
             | Self::AlreadyInitialized
             | Self::PortTaken { .. }
@@ -289,6 +306,8 @@ impl Refusal {
             | Self::QuorumLoss
             | Self::UnsupportedVersion(_)
             | Self::NodesNotUpgraded { .. }
+            | Self::TunnelInUse { .. }
+            | Self::ManagerBehindNat { .. }
             | Self::RootRotating
             | Self::RootUnchanged
             | Self::RootNeeded { .. } => RefusalKind::FailedPrecondition,

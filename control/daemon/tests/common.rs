@@ -332,6 +332,7 @@ pub fn first(
             description,
             addr: [192, 0, 2, 11].into(),
             data_path_addr: [192, 0, 2, 11].into(),
+            source: None,
             manager: Some(ManagerStatus { raft_id: 1, addr }),
             issuer: authority.root().digest().0,
         },

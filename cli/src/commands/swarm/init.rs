@@ -6,7 +6,7 @@ use mesh_api::mesh::NewCluster;
 
 use super::join_token::join_command;
 use super::settings::SettingFlags;
-use super::unlock_key;
+use super::{encryption, unlock_key};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
@@ -15,7 +15,7 @@ use crate::output::text::plural;
 /// Arguments of `meshctl swarm init`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl swarm init\n  meshctl swarm init --advertise-addr 192.0.2.11 --default-addr-pool 10.64.0.0/12\n  meshctl swarm init --autolock --cert-expiry 720h\n  meshctl swarm init --force-new-cluster --dry-run"
+    after_help = "Examples:\n  meshctl swarm init\n  meshctl swarm init --advertise-addr 192.0.2.11 --default-addr-pool 10.64.0.0/12\n  meshctl swarm init --autolock --cert-expiry 720h\n  meshctl swarm init --encryption on\n  meshctl swarm init --force-new-cluster --dry-run"
 )]
 pub struct InitArgs {
     #[arg(help = "Advertised address (format: <ip|interface>[:port])")]
@@ -65,6 +65,10 @@ pub async fn run(args: &InitArgs, client: &Client, output: &mut Output) -> Resul
     }
     let node = client.init(&request).await?;
     output.line(&format!("Swarm initialized: current node ({node}) is now a manager."))?;
+    if !args.force_new_cluster {
+        let status = client.swarm().await?.encryption;
+        output.line(&encryption::describe_choice(&status, args.settings.encryption.is_some()))?;
+    }
     output.line("\nTo add a worker to this swarm, run the following command:\n")?;
     output.line(&format!("    {}", join_command(client, false).await?))?;
     output.line(

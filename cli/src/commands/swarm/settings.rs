@@ -30,6 +30,10 @@ pub struct SettingFlags {
         hide_possible_values = true
     )]
     block_metadata: Option<bool>,
+    /// Encrypt and authenticate all task traffic between nodes, over 7946/udp. Nodes behind NAT and IPv6-only nodes
+    /// need this [default for a new swarm: on if the node's address is public or IPv6, otherwise off]
+    #[arg(long, value_name = "MODE", value_parser = ["on", "off"])]
+    pub encryption: Option<String>,
     /// Default network policy for service-to-service connections whose target has no mesh.allow label [default for a
     /// new swarm: allow]
     #[arg(long, value_name = "MODE", value_parser = ["allow", "audit", "deny"])]
@@ -125,6 +129,8 @@ impl SettingFlags {
         }
         spec.labels
             .extend(self.policy.clone().map(|mode| (mesh_api::label::DEFAULT_POLICY.to_owned(), mode)));
+        spec.labels
+            .extend(self.encryption.clone().map(|mode| (mesh_api::label::ENCRYPTION.to_owned(), mode)));
         if let Some(reply) = self.ingress_reply {
             reply.apply(&mut spec.labels);
         }

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::settings::SettingFlags;
-use super::unlock_key;
+use super::{encryption, unlock_key};
 use crate::client::{Client, Rotate};
 use crate::error::CliError;
 use crate::output::Output;
@@ -11,7 +11,7 @@ use crate::output::Output;
 /// Arguments of `meshctl swarm update`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl swarm update --task-history-limit 10\n  meshctl swarm update --autolock\n  meshctl swarm update --cert-expiry 720h\n  meshctl swarm update --ingress-reply direct"
+    after_help = "Examples:\n  meshctl swarm update --task-history-limit 10\n  meshctl swarm update --autolock\n  meshctl swarm update --cert-expiry 720h\n  meshctl swarm update --encryption on\n  meshctl swarm update --ingress-reply direct"
 )]
 pub struct UpdateArgs {
     #[command(flatten)]
@@ -19,6 +19,7 @@ pub struct UpdateArgs {
 }
 
 /// Updates the cluster settings, and prints the unlock key if this turns autolock on. Fails if no flag is set.
+/// With `--encryption`, waits until the nodes have switched.
 pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     args.settings.check()?;
     if args.settings.is_empty() {
@@ -36,5 +37,8 @@ pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Res
     if !locked_before && args.settings.autolock() == Some(true) {
         unlock_key::show(client, output).await?;
     }
-    Ok(())
+    match &args.settings.encryption {
+        Some(wanted) => encryption::wait(wanted, client, output).await,
+        None => Ok(()),
+    }
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use mesh_api::engine::swarm::{
-    CaConfig, Dispatcher, EncryptionConfig, InitRequest, JoinTokens, Orchestration, Raft, Swarm, SwarmSpec,
+    CaConfig, Dispatcher, EncryptionConfig, EncryptionStatus, InitRequest, JoinTokens, Orchestration, Raft,
+    Swarm, SwarmSpec,
 };
 use mesh_api::engine::{Version, is_empty_value};
 use mesh_api::label::{INGRESS_REPLY, REPLACE_AFTER};
@@ -212,6 +213,10 @@ pub fn show(cluster: &Cluster, tokens: Option<JoinTokens>) -> Swarm {
         subnet_size: u32::from(spec.subnet_prefix_len),
         data_path_port: u32::from(spec.data_path_port),
         join_tokens: tokens,
+        encryption: EncryptionStatus {
+            stage: cluster.encryption.name().to_owned(),
+            ..EncryptionStatus::default()
+        },
     }
 }
 

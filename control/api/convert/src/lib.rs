@@ -20,6 +20,7 @@ pub mod cluster;
 pub mod container;
 pub mod container_options;
 pub mod content;
+pub mod encryption;
 mod error;
 pub mod event;
 pub mod force_new_cluster;

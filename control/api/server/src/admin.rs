@@ -35,8 +35,8 @@ pub trait AdminBackend: Send + Sync + 'static {
     /// Backs up `store` to this node's backup directory before a cluster version upgrade. Returns the file's path.
     async fn save_upgrade_backup(&self, store: Store) -> Result<PathBuf, ApiError>;
 
-    /// Joins an existing cluster through one of the managers in `request`.
-    async fn join(&self, request: JoinRequest) -> Result<(), ApiError>;
+    /// Joins an existing cluster through one of the managers in `request`. Returns warnings for the user.
+    async fn join(&self, request: JoinRequest) -> Result<Vec<String>, ApiError>;
 
     async fn leave(&self, force: bool) -> Result<(), ApiError>;
 

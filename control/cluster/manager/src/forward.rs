@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::connection::LeaderConnection;
 pub use self::layer::forward_to_leader;
+pub(crate) use self::layer::source;
 
 /// Header that identifies the original caller of a forwarded request, as a node ID or [`ANONYMOUS`]. It is accepted
 /// only from managers. A request with this header is never forwarded a second time.

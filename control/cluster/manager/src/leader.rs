@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate};
 use mesh_core::command::{Refusal, leave_cluster};
 use mesh_core::id::{NodeId, SessionId};
-use mesh_core::leader::{Actions, Convergence, Event, Leader, SessionEnd};
+use mesh_core::leader::{Actions, Convergence, Event, Leader, SessionEnd, Source};
 use mesh_core::object::NodeDescription;
 use mesh_core::store::{Store, Transaction};
 use mesh_core::time::SteadyClock;
@@ -51,7 +51,7 @@ pub struct Opened {
     /// The node's address for overlay tunnel traffic.
     pub data_path_addr: IpAddr,
     /// The source address of the session's connection, or `None` if the connection may have passed a proxy.
-    pub source: Option<IpAddr>,
+    pub source: Option<Source>,
     /// Version and digest of the assignments (tasks and network state) that the agent still has from an earlier
     /// session.
     pub held: Option<AssignmentDigest>,

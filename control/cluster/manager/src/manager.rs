@@ -113,7 +113,11 @@ pub struct Parts {
 fn is_node_address(raft: Raft) -> IsNodeAddress {
     Arc::new(move |addr| {
         let addr = addr.to_canonical();
-        raft.store().nodes().any(|node| node.status.addr == addr || node.status.data_path_addr == addr)
+        raft.store().nodes().any(|node| {
+            node.status.addr == addr
+                || node.status.data_path_addr == addr
+                || node.status.nat_addr == Some(addr)
+        })
     })
 }
 

@@ -29,6 +29,14 @@ crate::labels!(ClusterValues for Cluster {
         if_invalid: Mode::Deny => "`deny`",
     }
 
+    /// Encrypts all task traffic between nodes. `--encryption` sets this label, and an update that omits it keeps it.
+    ENCRYPTION = "mesh.encryption" => encryption: bool {
+        since: 3,
+        parse: Value::switch => "`on`, `off`",
+        default: false => "`off`, but `swarm init` sets `on` for a public address or an IPv6 data path",
+        if_invalid: true => "`on`",
+    }
+
     /// Selects whether replies from published ports return through the node that received the request, or go directly
     /// to the client. `--ingress-reply` sets this label.
     INGRESS_REPLY = "mesh.ingress-reply" => ingress_reply: IngressReply {

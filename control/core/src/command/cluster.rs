@@ -1,10 +1,10 @@
 //! Commands that initialise the cluster and update its settings and version.
 
 use super::node::{JoinNode, new_node};
-use super::{find, network, validate};
-use crate::encryption::Stage;
+use super::{find, network, tunnel, validate};
+use crate::encryption::{ENCRYPTION_VERSION, Reason, Stage};
 use crate::id::{ClusterId, Entropy};
-use crate::label::{BLOCK_METADATA, DEFAULT_POLICY};
+use crate::label::{BLOCK_METADATA, DEFAULT_POLICY, ENCRYPTION};
 use crate::object::{Cluster, Meta, NodeState, VNI_MIN};
 use crate::refusal::Refusal;
 use crate::secret::SecretString;
@@ -50,11 +50,12 @@ pub struct UpdateCluster {
 }
 
 /// Builds the transaction that creates the cluster, its first node and the ingress network.
+/// Unless the spec decides, encryption is on if the node's addresses give a [`Reason`].
 ///
 /// Fails if `store` already contains a cluster or the request is invalid.
 pub fn init_cluster(
     store: &Store,
-    request: InitCluster,
+    mut request: InitCluster,
     now: Timestamp,
     entropy: &mut dyn Entropy,
 ) -> Result<Transaction, Refusal> {
@@ -64,7 +65,16 @@ pub fn init_cluster(
     validate::new_cluster(&request.spec)?;
     let version = request.node.description.versions.max;
     validate::declared(&request.spec.labels, None, version)?;
-    let node = new_node(request.node, version)?;
+    let mut node = new_node(request.node, version)?;
+    let (labels, data_path_addr) = (&mut request.spec.labels, node.status.data_path_addr);
+    if version >= ENCRYPTION_VERSION
+        && !labels.contains_key(ENCRYPTION)
+        && Reason::of(node.status.addr, data_path_addr).is_some()
+    {
+        labels.extend([(ENCRYPTION.to_owned(), "on".to_owned())]);
+    }
+    let encryption = if labels.parsed().encryption { Stage::On } else { Stage::Off };
+    tunnel::number_first_manager(store, &mut node, encryption)?;
     let ingress = network::ingress(&request.spec, &node.description, entropy)?;
     let cluster = Cluster {
         id: request.id,
@@ -80,7 +90,7 @@ pub fn init_cluster(
         next_vni: VNI_MIN.0,
         version,
         users: None,
-        encryption: Stage::Off,
+        encryption,
     };
     let writes =
         vec![Write::create(cluster.into()), Write::create(node.into()), Write::create(ingress.into())];
@@ -97,13 +107,19 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
     }
     if let Some(mut spec) = request.spec {
         // As with a service's policy, omitting a restriction does not remove it.
-        for key in [DEFAULT_POLICY, BLOCK_METADATA] {
+        for key in [DEFAULT_POLICY, BLOCK_METADATA, ENCRYPTION] {
             let kept = cluster.spec.labels.get(key).filter(|_| !spec.labels.contains_key(key));
             spec.labels.extend(kept.map(|value| (key.to_owned(), value.clone())));
         }
         validate::cluster(&spec)?;
         validate::declared(&spec.labels, Some(&cluster.spec.labels), cluster.version)?;
         check_immutable_settings(&cluster.spec, &spec)?;
+        if store.wants_encryption()
+            && !spec.labels.parsed().encryption
+            && let nodes @ [_, ..] = &store.tunnel_only_nodes()[..]
+        {
+            return Err(Refusal::TunnelInUse { nodes: nodes.to_vec() });
+        }
         cluster.spec = spec;
     }
     cluster.worker_token = request.worker_token.unwrap_or(cluster.worker_token);

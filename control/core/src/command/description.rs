@@ -6,6 +6,7 @@ use ipnet::IpNet;
 use mesh_encoding::encoded_len;
 
 use super::validate;
+use crate::encryption::is_assigned_number;
 use crate::object::NodeDescription;
 use crate::refusal::Refusal;
 use crate::spec::GenericAmount;
@@ -34,6 +35,7 @@ const PLATFORM_FIELD_MAX: usize = 64;
 /// Returns a warning that names the truncated lists, or `None` if no list was truncated.
 pub(crate) fn truncate_description(description: &mut NodeDescription) -> Option<String> {
     let mut truncated = Vec::new();
+    description.addresses.retain(|address| !is_assigned_number((*address).into()));
     if description.addresses.len() > ADDRESSES_MAX {
         truncated.push(format!("{ADDRESSES_MAX} addresses at which to enforce mesh.allow"));
     }

@@ -5,7 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use super::description::{HOSTNAME_MAX, check_description, truncate_description};
-use super::{find, quorum, validate};
+use super::{find, quorum, tunnel, validate};
+use crate::encryption::{ENCRYPTION_VERSION, is_assigned_number};
 use crate::id::NodeId;
 use crate::object::{
     ADDRESS_PROOF_VERSION, ManagerStatus, Meta, Node, NodeDescription, NodeState, NodeStatus,
@@ -29,6 +30,8 @@ pub struct JoinNode {
     pub addr: IpAddr,
     /// The node's underlay address for overlay tunnels.
     pub data_path_addr: IpAddr,
+    /// The source address of the request, as a manager saw it.
+    pub source: Option<IpAddr>,
     /// The node's Raft membership, if it is already a Raft member.
     pub manager: Option<ManagerStatus>,
     /// SHA-256 of the DER-encoded root certificate that signed the node's certificate.
@@ -38,15 +41,19 @@ pub struct JoinNode {
 /// Builds the transaction that adds a node in state `Unknown`. The transaction is empty if the node already exists.
 ///
 /// Fails if the node's spec, description or addresses are invalid, if another node has one of the addresses, or if the
-/// node does not support the cluster's version.
+/// node does not support the cluster's version. A node that needs the tunnel can join only an encrypted cluster.
 pub fn join_node(store: &Store, request: JoinNode, now: Timestamp) -> Result<Transaction, Refusal> {
     find::cluster(store)?;
     if store.node(request.id).is_some() {
         return Ok(empty_transaction(now));
     }
     request.description.versions.check(store.cluster_version())?;
-    check_addresses(store, request.id, request.addr, request.data_path_addr)?;
+    let source = request.source;
+    let nat_addr = tunnel::nat_addr(source, &request.description, request.data_path_addr);
     let mut node = new_node(request, store.cluster_version())?;
+    node.status.nat_addr = nat_addr;
+    admit(store, &mut node, source)?;
+    node.status.nat_addr.take_if(|_| store.cluster_version() < ENCRYPTION_VERSION);
     disambiguate_hostname(store, &mut node);
     Ok(Transaction { at: now, writes: vec![Write::create(node.into())] })
 }
@@ -90,14 +97,17 @@ pub fn rejoin_node(
 ) -> Result<Transaction, Refusal> {
     let known = find::node(store, request.id)?;
     request.description.versions.check(store.cluster_version())?;
-    check_addresses(store, request.id, request.addr, request.data_path_addr)?;
     if request.spec.role == Role::Worker {
         quorum::check_demotion(store, known, reachable)?;
     }
+    let source = request.source;
     let mut rejoined = new_node(request, store.cluster_version())?;
+    rejoined.status.assigned_number = known.status.assigned_number.filter(|_| store.encryption().encrypts());
+    admit(store, &mut rejoined, source)?;
     disambiguate_hostname(store, &mut rejoined);
     let mut node = Node::clone(known);
     node.spec.role = rejoined.spec.role;
+    node.status.assigned_number = rejoined.status.assigned_number;
     rejoined.description.volumes = node.description.volumes.take();
     (node.description, node.issuer) = (rejoined.description, rejoined.issuer);
     if node.status.data_path_addr != rejoined.status.data_path_addr {
@@ -130,6 +140,8 @@ pub fn update_node(
     validate::node(&spec, Some(&known.spec), store.cluster_version())?;
     if spec.role == Role::Worker {
         quorum::check_demotion(store, known, reachable)?;
+    } else if known.spec.role == Role::Worker {
+        tunnel::check_promotion(known)?;
     }
     let mut node = Node::clone(known);
     node.spec = spec;
@@ -197,12 +209,26 @@ pub fn record_certificate(
     Ok(changed(known, Node { issuer, ..Node::clone(known) }, now))
 }
 
-/// Checks the addresses that node `id` reports. Fails if an address is not unicast or another node already uses it.
+/// Checks the addresses and keys of a joining node, and assigns it a number if it needs one. Fails if the node needs a
+/// number in a plaintext cluster, or has no number and another node's advertise address.
 ///
 /// Nodes may share a loopback advertise address. The addresses of nodes that are down or have left count as free.
-fn check_addresses(store: &Store, id: NodeId, addr: IpAddr, data_path_addr: IpAddr) -> Result<(), Refusal> {
-    check_host_addresses(addr, data_path_addr)?;
-    check_data_path_is_free(store, id, data_path_addr)?;
+fn admit(store: &Store, node: &mut Node, source: Option<IpAddr>) -> Result<(), Refusal> {
+    let (id, addr, data_path_addr) = (node.id, node.status.addr, node.status.data_path_addr);
+    tunnel::reject_foreign_keys(store, node);
+    let direct =
+        tunnel::check_no_nat(store, node).and_then(|()| check_data_path_as_number(store, id, data_path_addr));
+    if !tunnel::assigns_numbers(store) {
+        direct?;
+    } else if direct.is_err() || tunnel::is_unproven_takeover(store, id, data_path_addr, source) {
+        tunnel::assign_number(store, node);
+    }
+    if let Some(number) = node.status.assigned_number
+        && tunnel::other_members(store, id).any(|other| other.status.addr == addr)
+    {
+        node.status.addr = number.into();
+        return Ok(());
+    }
     match other_live_nodes(store, id).find(|other| other.status.addr == addr && !addr.is_loopback()) {
         Some(other) => Err(taken("advertise address", addr, other)),
         None => Ok(()),
@@ -220,12 +246,14 @@ fn taken(what: &'static str, address: IpAddr, owner: &Node) -> Refusal {
     )
 }
 
-/// Fails if a node other than `id` uses `data_path_addr`, unless that node is down or has left.
-pub(crate) fn check_data_path_is_free(
+/// Fails if `data_path_addr` cannot be the number of node `id`, because it is an IPv6 address or another node uses it.
+/// Nodes that are down or have left do not count.
+pub(crate) fn check_data_path_as_number(
     store: &Store,
     id: NodeId,
     data_path_addr: IpAddr,
 ) -> Result<(), Refusal> {
+    tunnel::check_ipv4(data_path_addr)?;
     for other in other_live_nodes(store, id) {
         let published_on = &other.description.engine_labels.parsed().published_on;
         // Reject the data path address if another node has the same one. Also reject it if another node serves
@@ -234,8 +262,9 @@ pub(crate) fn check_data_path_is_free(
         // Ignore the label if this node already has the address. Otherwise, a malicious node could lock this node out
         // by adding the address to its own label.
         let is_new = store.node(id).is_none_or(|known| known.status.data_path_addr != data_path_addr);
-        if other.status.data_path_addr == data_path_addr || (is_new && published_on.contains(&data_path_addr))
-        {
+        let is_claimed =
+            other.status.data_path_addr == data_path_addr || published_on.contains(&data_path_addr);
+        if other.status.number() == data_path_addr || (is_new && is_claimed) {
             return Err(taken("data path address", data_path_addr, other));
         }
     }
@@ -244,13 +273,18 @@ pub(crate) fn check_data_path_is_free(
 
 /// Fails unless both addresses are unicast addresses, and other nodes can send overlay traffic to `data_path_addr`.
 pub(crate) fn check_host_addresses(addr: IpAddr, data_path_addr: IpAddr) -> Result<(), Refusal> {
-    let is_specific = |address: IpAddr| !address.is_unspecified() && !address.is_multicast();
+    let is_specific = |address: IpAddr| {
+        !address.is_unspecified() && !address.is_multicast() && !is_assigned_number(address.to_canonical())
+    };
     let is_loopback_or_broadcast =
         data_path_addr.is_loopback() || data_path_addr == IpAddr::V4(Ipv4Addr::BROADCAST);
-    if !is_specific(data_path_addr) || !data_path_addr.is_ipv4() || is_loopback_or_broadcast {
+    if !is_specific(data_path_addr)
+        || data_path_addr != data_path_addr.to_canonical()
+        || is_loopback_or_broadcast
+    {
         return Err(Refusal::invalid(
             "data path address",
-            format!("{data_path_addr} is not a unicast IPv4 address that other nodes can reach"),
+            format!("{data_path_addr} is not a unicast address that other nodes can reach"),
         ));
     }
     if is_specific(addr) {
@@ -272,7 +306,7 @@ fn empty_transaction(now: Timestamp) -> Transaction {
 }
 
 pub(super) fn new_node(request: JoinNode, version: ClusterVersion) -> Result<Node, Refusal> {
-    let JoinNode { id, spec, mut description, addr, data_path_addr, manager, issuer } = request;
+    let JoinNode { id, spec, mut description, addr, data_path_addr, manager, issuer, source: _ } = request;
     validate::node(&spec, None, version)?;
     // A node reports its volumes and interface addresses only in a session.
     description.volumes = None;

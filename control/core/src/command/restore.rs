@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::find;
 use super::node::{JoinNode, disambiguate_hostname, new_node};
+use super::{find, tunnel};
 use crate::id::NodeId;
 use crate::object::{Cluster, Node, NodeState, Task, TaskState, VNI_MAX, Volume, VolumeSet};
 use crate::refusal::Refusal;
@@ -47,6 +47,8 @@ pub fn restore_cluster(
     cluster.next_endpoint = cluster.next_endpoint.saturating_add(ENDPOINT_GAP);
     cluster.next_vni = cluster.next_vni.saturating_add(VNI_GAP).min(VNI_MAX.0);
     let mut manager = new_node(manager, cluster.version)?;
+    manager.status.assigned_number = backup.node(manager.id).and_then(|it| it.status.assigned_number);
+    tunnel::number_first_manager(backup, &mut manager, cluster.encryption)?;
     disambiguate_hostname(backup, &mut manager);
     distrust_report(backup, &mut manager);
 
@@ -101,7 +103,7 @@ fn cancel_volume_work(backup: &Store) -> impl Iterator<Item = Write> {
 /// restored cluster's only manager.
 fn restored_node(node: &Node, manager: &Node, replace_after: Duration, now: Timestamp) -> Node {
     let was_manager = node.spec.role == Role::Manager || node.manager.is_some();
-    let has_lost_address = node.status.data_path_addr == manager.status.data_path_addr;
+    let has_lost_address = node.status.number() == manager.status.number();
     let mut node = node.clone();
     (node.spec.role, node.manager) = (Role::Worker, None);
     if node.status.state.is_down_or_left() {

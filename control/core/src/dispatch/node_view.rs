@@ -1,7 +1,7 @@
 //! Pure functions that derive each part of a node's assignment set from the store.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use mesh_policy::{Label, Policy};
@@ -12,6 +12,7 @@ use crate::assignment::{
 };
 use crate::balancing::Balancing;
 use crate::content::Data;
+use crate::encryption::{ENCRYPTION_VERSION, Stage, is_assigned_number};
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::label;
 use crate::object::{
@@ -39,7 +40,7 @@ pub(crate) struct NodeDirectory {
 impl NodeDirectory {
     pub(crate) fn of(store: &Store) -> Self {
         let managers = store.nodes().filter_map(|node| Some((node.id, manager(node)?))).collect();
-        let peers = store.nodes().filter_map(|node| Some((node.id, peer(node)?))).collect();
+        let peers = store.nodes().filter_map(|node| Some((node.id, peer(store, node)?))).collect();
         let names = ClusterNames {
             services: store.services().map(|it| (it.id, service_name(it))).collect(),
             networks: store.networks().filter_map(|it| Some((it.id, network_name(it)?))).collect(),
@@ -179,19 +180,52 @@ pub(super) fn is_down_or_left(node: &Node) -> bool {
 const KEY_MAX: usize = 64;
 
 /// Returns the information about `node` that other nodes need, or `None` if `node` has left the cluster.
-pub(super) fn peer(node: &Node) -> Option<PeerView> {
+pub(super) fn peer(store: &Store, node: &Node) -> Option<PeerView> {
     let keys = node.description.engine_labels.parsed().public_keys.iter();
     (node.status.state != NodeState::Disconnected).then(|| PeerView {
-        address: node.status.data_path_addr,
+        address: node.status.number(),
         weight: node.spec.labels.parsed().weight,
         public_keys: keys.take(2).filter(|key| key.len() <= KEY_MAX).cloned().collect(),
-        addresses: node.description.addresses.clone(),
+        addresses: if store.cluster_version() < ENCRYPTION_VERSION { Vec::new() } else { addresses(node) },
         // Managers are trusted.
-        is_unproven: node.status.is_data_path_unproven && node.manager.is_none(),
+        is_unproven: node.status.is_data_path_unproven
+            && node.manager.is_none()
+            && node.status.assigned_number.is_none(),
         zone: node.spec.labels.parsed().zone.clone(),
-        candidates: Vec::new(),
-        is_away: false,
+        candidates: if store.encryption() == Stage::Off { Vec::new() } else { candidates(node) },
+        is_away: store.encryption() != Stage::Off && is_down_or_left(node),
     })
+}
+
+/// Returns whether another machine can send packets to `address`.
+fn is_reachable(address: &IpAddr) -> bool {
+    !(address.is_loopback()
+        || address.is_unspecified()
+        || address.is_multicast()
+        || is_assigned_number(*address))
+}
+
+/// Returns the node's interface addresses, and the other IPv4 addresses that may lead to its published ports.
+fn addresses(node: &Node) -> Vec<Ipv4Addr> {
+    let (status, mut addresses) = (&node.status, node.description.addresses.clone());
+    for address in
+        [status.data_path_addr, status.addr].into_iter().chain(status.nat_addr).filter(is_reachable)
+    {
+        if let IpAddr::V4(address) = address
+            && address != status.number()
+            && !addresses.contains(&address)
+        {
+            addresses.push(address);
+        }
+    }
+    addresses
+}
+
+fn candidates(node: &Node) -> Vec<IpAddr> {
+    let reported = &node.description.engine_labels.parsed().candidates;
+    let all = [&node.status.data_path_addr, &node.status.addr].into_iter().chain(reported);
+    let mut seen = BTreeSet::new();
+    all.map(IpAddr::to_canonical).filter(|address| is_reachable(address) && seen.insert(*address)).collect()
 }
 
 /// Returns a short hash of the service's name. Every node receives this hash, even a node that shares no network with
@@ -255,6 +289,7 @@ pub(super) fn task_endpoints(store: &Store, task: Option<&Arc<Task>>) -> BTreeMa
         store.node(node).map_or(("", ""), |it| (&it.description.hostname, &it.description.arch));
     let context = Context::new(TaskValues { task, node, hostname, arch });
     let hostname = task.spec.container.hostname.as_ref().and_then(|text| context.render_hostname(text).ok());
+    let ingress = store.ingress_network().filter(|_| store.cluster_version() >= ENCRYPTION_VERSION);
     let view = |endpoint: &crate::object::TaskEndpoint| EndpointView {
         network: endpoint.network,
         address: endpoint.address,
@@ -265,7 +300,8 @@ pub(super) fn task_endpoints(store: &Store, task: Option<&Arc<Task>>) -> BTreeMa
         service: task.service,
         active,
         is_failing: task.is_last_resort() && store.tracks_releases(),
-        is_encrypted: false,
+        is_encrypted: ingress
+            .is_some_and(|it| it.id == endpoint.network && store.is_always_encrypted(task, it.id)),
         leaves: task.desired_state > TaskState::Running,
         node_is_away,
         spec_version: task.spec_version,

@@ -33,7 +33,7 @@ fn on_node(mut spec: ServiceSpec, hostname: &str) -> ServiceSpec {
     spec
 }
 
-fn ingress_port(port: u16) -> PublishedPort {
+pub(crate) fn ingress_port(port: u16) -> PublishedPort {
     let target = Port::new(80).unwrap();
     PublishedPort { published: Port::new(port), target, protocol: Protocol::Tcp, mode: PublishMode::Ingress }
 }

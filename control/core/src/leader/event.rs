@@ -46,8 +46,7 @@ pub enum Event {
         addr: IpAddr,
         /// The address of the node's tunnel endpoint, or 0.0.0.0 if no working interface has that address.
         data_path_addr: IpAddr,
-        /// The source address of the session's connection, or `None` if the connection may have passed a proxy.
-        source: Option<IpAddr>,
+        source: Option<Source>,
         /// Version and digest of the assignments that the agent kept from an earlier session.
         held: Option<AssignmentDigest>,
     },
@@ -142,4 +141,18 @@ pub struct Actions {
     /// The time at which the caller must deliver [`Event::Wake`] to the leader, unless another event arrives first.
     /// This time replaces any previously requested time.
     pub wake_at: Option<Timestamp>,
+}
+
+/// The address from which a node has connected to a manager.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Source {
+    pub addr: IpAddr,
+    /// Whether the connection proves that the node receives traffic at `addr`. A proxy's connection does not.
+    pub is_direct: bool,
+}
+
+impl Source {
+    pub fn direct(addr: IpAddr) -> Self {
+        Self { addr, is_direct: true }
+    }
 }

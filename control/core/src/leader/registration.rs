@@ -7,10 +7,12 @@
 
 use std::net::IpAddr;
 
+use super::event::Source;
 use crate::command::{
-    check_data_path_is_free, check_description, check_host_addresses, other_node_with_hostname,
-    truncate_description,
+    check_data_path_as_number, check_description, check_host_addresses, other_node_with_hostname,
+    truncate_description, tunnel,
 };
+use crate::encryption::ENCRYPTION_VERSION;
 use crate::object::{ADDRESS_PROOF_VERSION, Node, NodeDescription, VolumeReport};
 use crate::refusal::Refusal;
 use crate::store::Store;
@@ -26,6 +28,8 @@ pub(super) struct Registration {
     pub(super) data_path_addr: IpAddr,
     /// The address from which the node has connected, if it proves that the node receives traffic there.
     source: Option<IpAddr>,
+    /// The address from which the node has connected, if NAT has translated it.
+    nat_addr: Option<IpAddr>,
     /// A warning that the node's description was truncated, or `None` if it was not. The warning goes into the node's
     /// status message.
     truncation_warning: Option<String>,
@@ -40,22 +44,21 @@ impl Registration {
         mut description: NodeDescription,
         addr: IpAddr,
         data_path_addr: IpAddr,
-        source: Option<IpAddr>,
+        source: Option<Source>,
     ) -> Result<Self, Refusal> {
+        let nat_addr = tunnel::nat_addr(source.map(|it| it.addr), &description, data_path_addr);
+        let source = source.filter(|it| it.is_direct).map(|it| it.addr);
         let volumes = description.volumes.take().map(VolumeReport::sanitized);
         let truncation_warning = truncate_description(&mut description);
         check_description(&description)?;
         description.versions.check(store.cluster_version())?;
-        Ok(Self { description, volumes, addr, data_path_addr, source, truncation_warning })
+        Ok(Self { description, volumes, addr, data_path_addr, source, nat_addr, truncation_warning })
     }
 
     /// Copies the reported description and addresses into `node`, except for values that are invalid or belong to
     /// another node. Returns a warning for each value that was rejected or truncated.
     pub(super) fn apply(&self, store: &Store, node: &mut Node) -> Vec<String> {
         let mut warnings = Vec::new();
-        warnings.extend(self.apply_addresses(store, node));
-        node.status.is_data_path_unproven = store.cluster_version() >= ADDRESS_PROOF_VERSION
-            && self.source != Some(node.status.data_path_addr);
         let NodeDescription { hostname: last, volumes, addresses, .. } =
             std::mem::replace(&mut node.description, self.description.clone());
         node.description.volumes = self.volumes.clone().filter(|_| store.tracks_volumes()).unwrap_or(volumes);
@@ -63,6 +66,12 @@ impl Registration {
             // The addresses need the same cluster version as the volumes. A restarted agent omits both at first.
             node.description.addresses = addresses;
         }
+        self.apply_number(store, node);
+        warnings.extend(self.apply_addresses(store, node));
+        node.status.is_data_path_unproven = store.cluster_version() >= ADDRESS_PROOF_VERSION
+            && self.source != Some(node.status.data_path_addr);
+        let key_owner = tunnel::reject_foreign_keys(store, node);
+        warnings.extend(key_owner.map(|owner| conflict_warning("the tunnel's", "public key", owner)));
         let reported = &self.description.hostname;
         if !last.eq_ignore_ascii_case(reported)
             && let Some(other) = other_node_with_hostname(store, node.id, reported)
@@ -87,9 +96,32 @@ impl Registration {
                  restart meshd with a new --advertise-addr or --data-path-addr"
             ));
         }
-        let checked = check_host_addresses(node.status.addr, reported)
-            .and_then(|()| check_data_path_is_free(store, node.id, reported));
+        let can_have_number = node.status.assigned_number.is_some() || tunnel::assigns_numbers(store);
+        let checked = check_host_addresses(known, reported).and_then(|()| {
+            if can_have_number { Ok(()) } else { check_data_path_as_number(store, node.id, reported) }
+        });
         checked.err().map(|refusal| format!("{refusal}; keeping the node's previous addresses"))
+    }
+
+    /// Records whether `node` is behind NAT, and assigns it a number if its data path address cannot serve as one.
+    fn apply_number(&self, store: &Store, node: &mut Node) {
+        let reported = self.data_path_addr;
+        if store.cluster_version() < ENCRYPTION_VERSION || check_host_addresses(self.addr, reported).is_err()
+        {
+            return;
+        }
+        if !self.description.addresses.is_empty() {
+            node.status.nat_addr = self.nat_addr;
+        }
+        let has_moved = reported != node.status.data_path_addr;
+        if tunnel::assigns_numbers(store)
+            && node.status.assigned_number.is_none()
+            && (tunnel::check_no_nat(store, node).is_err()
+                || (has_moved && check_data_path_as_number(store, node.id, reported).is_err())
+                || tunnel::is_unproven_takeover(store, node.id, reported, self.source))
+        {
+            tunnel::assign_number(store, node);
+        }
     }
 
     fn apply_addresses(&self, store: &Store, node: &mut Node) -> Option<String> {
@@ -110,6 +142,10 @@ impl Registration {
         let owner = store.nodes().find(|other| other.id != node.id && other.status.addr == addr);
         if owner.is_none() {
             node.status.addr = addr;
+        } else if let Some(number) = node.status.assigned_number {
+            // Sites can use the same private addresses, so this conflict deserves no warning.
+            node.status.addr = number.into();
+            return None;
         }
         owner.map(|owner| conflict_warning("advertise address", &addr.to_string(), owner))
     }

@@ -1,6 +1,7 @@
 //! Tests of the leader's batching and session handling, and helpers shared by the submodules.
 
 mod clock_skew;
+mod encryption;
 mod history;
 mod hung_nodes;
 mod leave_cluster;
@@ -72,7 +73,7 @@ fn opened(number: u32, session: u128) -> Event {
         description: Box::new(join.description),
         addr: join.addr,
         data_path_addr: join.data_path_addr,
-        source: Some(join.addr),
+        source: Some(Source::direct(join.addr)),
         held: None,
     }
 }

@@ -140,7 +140,8 @@ pub struct NodeStatus {
     /// An explanation of the state, such as why the node is not ready.
     #[n(1)]
     pub message: String,
-    /// The node's advertise address, used for management traffic.
+    /// The node's advertise address, used for management traffic. If a node with an `assigned_number` advertises
+    /// another node's address, this is the number, so that a `node.ip` constraint matches only the address's owner.
     #[n(2)]
     pub addr: IpAddr,
     /// The node's underlay address for overlay tunnels.

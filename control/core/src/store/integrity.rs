@@ -23,6 +23,13 @@ impl Store {
     }
 
     fn check_node(&self, old: Option<&Node>, new: &Node) -> Result<(), Conflict> {
+        if let Some(number) = new.status.assigned_number
+            && old.is_none_or(|old| old.status.assigned_number != Some(number))
+            && let Some(owner) = self.nodes.values().find(|node| node.status.assigned_number == Some(number))
+        {
+            let what = UniqueValue::NodeNumber(number);
+            return Err(Conflict::Taken { key: Key::Node(new.id), what, owner: Key::Node(owner.id) });
+        }
         let raft_id = |node: &Node| node.manager.as_ref().map(|manager| manager.raft_id);
         let known = old.and_then(raft_id);
         let Some(wanted) = raft_id(new).filter(|wanted| known != Some(*wanted)) else { return Ok(()) };

@@ -7,8 +7,10 @@ use imbl::OrdMap;
 use ipnet::IpNet;
 
 use super::{ContentTable, Key, Object, Store};
+use crate::encryption::{ENCRYPTION_VERSION, Stage};
 use crate::id::{ConfigKind, NetworkId, NodeId, SecretKind, ServiceId, TaskId};
-use crate::object::{Cluster, EndpointId, Network, Node, RELEASE_VERSION, Service, Task};
+use crate::label::ENCRYPTED;
+use crate::object::{Cluster, EndpointId, Network, Node, NodeState, RELEASE_VERSION, Service, Task};
 use crate::port::{Port, Protocol};
 use crate::spec::RaftTicks;
 use crate::version::{ClusterVersion, VersionRange};
@@ -37,6 +39,32 @@ impl Store {
     /// Returns the cluster's version, or the version of a new cluster if the store has no cluster yet.
     pub fn cluster_version(&self) -> ClusterVersion {
         self.cluster().map_or(VersionRange::SUPPORTED.max, |cluster| cluster.version)
+    }
+
+    /// Returns the current stage of cluster-wide encryption.
+    pub fn encryption(&self) -> Stage {
+        self.cluster().map_or(Stage::Off, |cluster| cluster.encryption)
+    }
+
+    /// Returns whether the cluster's spec turns encryption on.
+    pub fn wants_encryption(&self) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.spec.labels.parsed().encryption)
+    }
+
+    /// Returns whether traffic to `task` in `network` is encrypted even while cluster-wide encryption is off.
+    pub fn is_always_encrypted(&self, task: &Task, network: NetworkId) -> bool {
+        let is_encrypted = |id| self.network(id).is_some_and(|it| it.spec.labels.contains_key(ENCRYPTED));
+        is_encrypted(network)
+            || (self.cluster_version() >= ENCRYPTION_VERSION
+                && self.ingress_network().is_some_and(|it| it.id == network)
+                && task.endpoints.iter().any(|endpoint| is_encrypted(endpoint.network)))
+    }
+
+    /// Returns the host names of the members that are reachable only through the tunnel.
+    pub fn tunnel_only_nodes(&self) -> Vec<String> {
+        let members = self.nodes().filter(|node| node.status.state != NodeState::Disconnected);
+        let numbered = members.filter(|node| node.status.assigned_number.is_some());
+        numbered.map(|node| node.description.hostname.clone()).collect()
     }
 
     pub fn node(&self, id: NodeId) -> Option<&Arc<Node>> {

@@ -207,6 +207,8 @@ pub enum UniqueValue {
     /// A manager's Raft ID.
     #[error("raft id {0}")]
     RaftId(u64),
+    #[error("node number {0}")]
+    NodeNumber(std::net::Ipv4Addr),
     #[error("published port {0}/{1}")]
     Port(crate::port::Port, crate::port::Protocol),
 }

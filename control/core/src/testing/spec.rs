@@ -52,6 +52,7 @@ pub fn join_request(number: u32) -> JoinNode {
         },
         addr,
         data_path_addr: addr,
+        source: None,
         issuer: [1; 32],
         manager: None,
     }

@@ -10,7 +10,7 @@ use futures_util::stream::BoxStream;
 use mesh_agent::image_gc::FetchedImages;
 use mesh_agent::node_description::hostname;
 use mesh_api::engine::system::MapUsage;
-use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, Vip};
+use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, PeerPath, Vip};
 use mesh_api_server::backend::{
     AdminBackend, ClusterBackend, DockerBackend, InitRequest, JoinRequest, JoinTokens, NodeInfo,
     ObserveBackend, ReplicatedStore, RestoreRequest,
@@ -22,8 +22,9 @@ use mesh_api_server::observe::flows::node as flows;
 use mesh_api_server::observe::flows::query::FlowQuery;
 use mesh_api_server::observe::metrics::Metrics;
 use mesh_api_server::observe::traffic::recorder::TrafficRecorder;
-use mesh_api_server::observe::view;
+use mesh_api_server::observe::{paths, view};
 use mesh_api_server::standalone::StandaloneContainers;
+use mesh_core::encryption::Stage;
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::{Health, NodeDescription};
 use mesh_core::store::Store;
@@ -46,6 +47,9 @@ use crate::dns_query_stream;
 use crate::error::DaemonError;
 use crate::manager_lifecycle::ManagerPhase;
 use crate::runtime_choice::NodeRuntime;
+
+/// Maximum time for which a hung encryption server delays `node ls`.
+const SESSIONS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum time for which an API request waits for this node's promotion to complete.
 const PROMOTION_WAIT: Duration = Duration::from_secs(3);
@@ -104,7 +108,7 @@ impl AdminBackend for Daemon {
         Ok(Daemon::rotate_root(self).await?)
     }
 
-    async fn join(&self, request: JoinRequest) -> Result<(), ApiError> {
+    async fn join(&self, request: JoinRequest) -> Result<Vec<String>, ApiError> {
         Ok(self.join(request).await?)
     }
 
@@ -221,10 +225,11 @@ impl ObserveBackend for Daemon {
         let engine = async { self.engine()?.inspect("/info").await }.await;
         let dataplane = self.dataplane()?;
         let unrestored = dataplane.restore_host_settings().await;
-        let paths = dataplane.check_paths().await;
+        let stage = encryption_stage(self);
+        let vxlan = if stage.encrypts() { None } else { dataplane.check_paths().await };
         let dns_limited = self.dns_limited_tasks().await;
         let encryption = self.member()?.encryption();
-        let mut report = diagnostics::report(hostname(), paths, &encryption.sessions().await);
+        let mut report = diagnostics::report(hostname(), stage, vxlan, &encryption.sessions().await);
         report
             .problems
             .extend(unrestored.iter().map(|error| format!("cannot restore a host setting: {error}")));
@@ -242,6 +247,13 @@ impl ObserveBackend for Daemon {
             );
         }
         Ok(report)
+    }
+
+    async fn paths(&self) -> Result<Vec<PeerPath>, ApiError> {
+        let (vxlan, encryption) = (self.dataplane()?.paths(), self.member()?.encryption());
+        let sessions = tokio::time::timeout(SESSIONS_TIMEOUT, encryption.sessions()).await;
+        let sessions = sessions.map_err(|error| DaemonError::part("encryption server", &error))?;
+        Ok(paths::describe(encryption_stage(self), &vxlan.borrow(), &sessions))
     }
 
     async fn counters(&self) -> Result<Counters, ApiError> {
@@ -273,6 +285,11 @@ impl ObserveBackend for Daemon {
 /// Returns the cluster store, or `None` if this node is not an active manager.
 fn store(daemon: &Daemon) -> Option<Store> {
     Daemon::manager(daemon).ok().map(|raft| raft.store())
+}
+
+/// Returns the stage of cluster-wide encryption that this node has applied.
+fn encryption_stage(daemon: &Daemon) -> Stage {
+    daemon.inner.config.describer.engine_labels().parsed().encryption_stage.unwrap_or_default()
 }
 
 fn dataplane_error(error: &dyn std::error::Error) -> ApiError {

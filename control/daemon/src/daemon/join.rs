@@ -29,13 +29,13 @@ impl Daemon {
     /// addresses.
     ///
     /// After the node is admitted, waits for the agent's session with a manager. A new node with a manager token also
-    /// waits until it has become a manager.
+    /// waits until it has become a manager. Returns the manager's warnings.
     ///
     /// Returns [`DaemonError::JoinTimeout`] if a new node waits for the managers for 20 seconds, or does not
     /// start its components within 5 minutes. The join then continues in the background.
     ///
     /// Also fails if the request is invalid, the node is already in a cluster, or a manager rejects the node.
-    pub async fn join(&self, request: JoinRequest) -> Result<(), DaemonError> {
+    pub async fn join(&self, request: JoinRequest) -> Result<Vec<String>, DaemonError> {
         let token: JoinToken = request.token.parse()?;
         let remotes: Vec<String> =
             request.remotes.iter().map(|text| addresses::remote(text)).collect::<Result<_, _>>()?;
@@ -44,7 +44,7 @@ impl Daemon {
             return Err(DaemonError::InvalidField { field: "RemoteAddrs", value: String::new(), reason });
         }
         if let Ok(member) = self.member() {
-            return self.rejoin(&member, &request, token, remotes).await;
+            return self.rejoin(&member, &request, token, remotes).await.map(|()| Vec::new());
         }
         let join_client = JoinClient {
             describer: self.inner.config.describer.clone(),
@@ -72,7 +72,7 @@ impl Daemon {
             let _ = start_rx.await;
             let joined = daemon.run(join_client, listener, &restart_timeout).await;
             match &joined {
-                Ok(()) | Err(DaemonError::NotMember) => {}
+                Ok(_) | Err(DaemonError::NotMember) => {}
                 Err(error) => {
                     tracing::warn!(%error, "failed to join the cluster");
                     daemon.set_status(Status::Inactive);
@@ -101,7 +101,7 @@ impl Daemon {
         join_client: JoinClient,
         listener: Result<TcpListener, DaemonError>,
         restart_timeout: &watch::Sender<Duration>,
-    ) -> Result<(), DaemonError> {
+    ) -> Result<Vec<String>, DaemonError> {
         let daemon = self.clone();
         let admitted = join_client
             .run(move |message| {
@@ -110,7 +110,7 @@ impl Daemon {
                 }
             })
             .await;
-        let (Joined { membership, identity, trust }, manager) = match (admitted, listener) {
+        let (Joined { membership, identity, trust, warnings }, manager) = match (admitted, listener) {
             (Ok(admission), _) if admission.membership.role == Role::Worker => {
                 (admission, ManagerStart::None)
             }
@@ -136,7 +136,7 @@ impl Daemon {
                 // Wait longer than the request does, so that the request reports a missing session as a timeout.
                 wait_for_session(&member, 2 * JOIN_TIMEOUT).await;
                 wait_for_manager_join(&member).await;
-                Ok(())
+                Ok(warnings)
             }
             Err(error) => {
                 active_node::clear(config, None).await;

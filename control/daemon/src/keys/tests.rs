@@ -131,6 +131,7 @@ fn first(unlock: &UnlockKey) -> mesh_core::store::Transaction {
         description: NodeDescription { hostname: "m1".into(), ..NodeDescription::default() },
         addr: [192, 0, 2, 11].into(),
         data_path_addr: [192, 0, 2, 11].into(),
+        source: None,
         manager: None,
         issuer: [1; 32],
     };
@@ -231,4 +232,20 @@ async fn outdated_cluster_state_does_not_disable_autolock() {
     assert!(matches!(unsettled, KeysError::Read(_)), "{unsettled}");
     assert!(locked(dir.path()).unlock(&now).is_ok());
     raft.shutdown().await;
+}
+
+#[tokio::test]
+async fn overlay_keys_survive_renewal_and_autolock() {
+    let (dir, unlock) = (tempfile::tempdir().unwrap(), unlock_key());
+    let keys = Keys::joined(files(dir.path()), identity(Role::Worker)).unwrap();
+    for ring in [b"old", b"new"] {
+        let (_, closed) = watch::channel(ring.to_vec());
+        keys.clone().persist_overlay_keys(closed).await;
+        assert_eq!(open(dir.path()).identity().overlay_keys(), ring);
+    }
+    keys.renew(identity(Role::Manager)).unwrap();
+    keys.open_state_keys().unwrap();
+    keys.relock(&unlock, true).unwrap();
+    assert!(files(dir.path()).load_node().is_err(), "no unencrypted copy may remain");
+    assert_eq!(locked(dir.path()).unlock(&unlock).unwrap().identity().overlay_keys(), b"new");
 }

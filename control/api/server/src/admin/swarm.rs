@@ -5,9 +5,9 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use mesh_api::engine::swarm::{
-    InitRequest, JoinRequest, JoinTokens, Swarm, SwarmSpec, UnlockKey as WireUnlockKey,
+    InitRequest, JoinRequest, JoinResponse, JoinTokens, Swarm, SwarmSpec, UnlockKey as WireUnlockKey,
 };
-use mesh_convert::{cluster, force_new_cluster, node};
+use mesh_convert::{cluster, encryption, force_new_cluster, node};
 use mesh_core::command::{UpdateCluster, update_cluster};
 use mesh_core::secret::SecretString;
 use mesh_identity::{TokenSecret, UnlockKey};
@@ -25,7 +25,7 @@ pub async fn inspect(State(api): State<AdminApi>) -> Result<JsonResponse<Swarm>,
     let found = store.cluster().ok_or(ApiError::NoCluster)?;
     let tokens = api.backend.join_tokens()?;
     let tokens = JoinTokens { worker: tokens.worker, manager: tokens.manager };
-    Ok(JsonResponse(cluster::show(found, Some(tokens))))
+    Ok(JsonResponse(Swarm { encryption: encryption::show(&store), ..cluster::show(found, Some(tokens)) }))
 }
 
 /// Handles `POST /swarm/init` and returns the node's ID. With `dryRun=1`, which requires `ForceNewCluster`, it only
@@ -66,7 +66,7 @@ pub async fn init(
 pub async fn join(
     State(api): State<AdminApi>,
     Json(request): Json<JoinRequest>,
-) -> Result<StatusCode, ApiError> {
+) -> Result<Response, ApiError> {
     if request.remote_addrs.is_empty() {
         return Err(ApiError::field("RemoteAddrs", "at least one manager address is required"));
     }
@@ -76,7 +76,8 @@ pub async fn join(
             "a join token is required: run `meshctl swarm join-token worker` on a manager",
         ));
     }
-    api.backend
+    let warnings = api
+        .backend
         .join(requests::JoinRequest {
             remotes: request.remote_addrs,
             token: request.join_token,
@@ -87,7 +88,11 @@ pub async fn join(
             runtime: runtime(&request.runtime)?,
         })
         .await?;
-    Ok(StatusCode::OK)
+    Ok(if warnings.is_empty() {
+        StatusCode::OK.into_response()
+    } else {
+        JsonResponse(JoinResponse { warnings }).into_response()
+    })
 }
 
 /// Parses the name of a container runtime. Returns `None` if `text` is empty.

@@ -188,6 +188,7 @@ fn first_entry() -> Transaction {
         description: description(),
         addr: [192, 0, 2, 11].into(),
         data_path_addr: [192, 0, 2, 11].into(),
+        source: None,
         manager: Some(ManagerStatus { raft_id: 1, addr: ([192, 0, 2, 11], 2377).into() }),
         issuer: root.digest().0,
     };

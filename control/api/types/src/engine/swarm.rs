@@ -29,6 +29,32 @@ pub struct Swarm {
     /// Join tokens. `GET /info` omits them.
     #[serde(skip_serializing_if = "blank")]
     pub join_tokens: Option<JoinTokens>,
+    /// The state of encryption between nodes. This field is an extension to the Docker API.
+    #[serde(skip_serializing_if = "blank")]
+    pub encryption: EncryptionStatus,
+}
+
+/// The state of encryption between nodes. `GET /info` reports only the stage.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct EncryptionStatus {
+    /// The stage: `off`, `preparing`, `encrypting`, `on`, `releasing` or `decrypting`.
+    pub stage: String,
+    /// The reason why a node's addresses call for encryption, if they do.
+    #[serde(skip_serializing_if = "blank")]
+    pub reason: String,
+    /// A message for each live node that has not completed the stage.
+    #[serde(skip_serializing_if = "blank")]
+    pub waiting: Vec<String>,
+    /// The host names of the nodes that are down and have not completed the stage.
+    #[serde(skip_serializing_if = "blank")]
+    pub down_nodes: Vec<String>,
+}
+
+impl Default for EncryptionStatus {
+    fn default() -> Self {
+        Self { stage: "off".to_owned(), reason: String::new(), waiting: Vec::new(), down_nodes: Vec::new() }
+    }
 }
 
 /// The trusted root certificate and the issuer of node certificates.
@@ -211,4 +237,11 @@ pub struct JoinRequest {
     /// Container runtime for this node. See [`InitRequest::runtime`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub runtime: String,
+}
+
+/// The response to `POST /swarm/join`. Without warnings, the body is empty, as in the Docker API.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct JoinResponse {
+    pub warnings: Vec<String>,
 }

@@ -30,6 +30,7 @@ fn joining(number: u8, role: Role) -> JoinNode {
         description: NodeDescription { hostname: format!("n{number}"), ..NodeDescription::default() },
         addr: [192, 0, 2, number].into(),
         data_path_addr: [192, 0, 2, number].into(),
+        source: None,
         manager: (role == Role::Manager)
             .then(|| ManagerStatus { raft_id, addr: ([192, 0, 2, number], 2377).into() }),
         issuer: [1; 32],

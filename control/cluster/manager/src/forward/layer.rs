@@ -1,17 +1,30 @@
 //! Middleware that forwards gRPC calls to the leader, for the gRPC services that only the leader implements.
 
 use axum::extract::{Request, State};
+use axum::http::HeaderValue;
 use axum::middleware::Next;
 use axum::response::Response;
+use mesh_core::leader::Source;
+use mesh_rpc::listener::Peer;
 use tonic::Status;
 
 use super::{Forwarded, LeaderClient, ON_BEHALF_OF, TrafficClass, caller_header};
 use crate::authorize::Caller;
 
+/// Header with the original caller's address and port. The first manager that receives a call overwrites it.
+const SOURCE: &str = "mesh-source";
+
+/// Returns the address of the original caller of a call that has passed [`forward_to_leader`]. Managers of release
+/// 0.2.0 do not add the address to the calls that they forward.
+pub(crate) fn source<T>(request: &tonic::Request<T>) -> Option<Source> {
+    let peer = Peer { identity: None, addr: request.metadata().get(SOURCE)?.to_str().ok()?.parse().ok()? };
+    Some(Source { addr: peer.addr.ip().to_canonical(), is_direct: peer.direct_address().is_some() })
+}
+
 /// Handles a call locally if this manager is the leader, and forwards it to the leader otherwise.
 pub async fn forward_to_leader(
     State(leader_client): State<LeaderClient>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
     if request.headers().contains_key(ON_BEHALF_OF) {
@@ -23,6 +36,11 @@ pub async fn forward_to_leader(
             unavailable("this manager is not the leader; try again")
         };
     }
+    let peer = request.extensions().get::<Peer>();
+    match peer.and_then(|peer| HeaderValue::try_from(peer.addr.to_string()).ok()) {
+        Some(addr) => request.headers_mut().insert(SOURCE, addr),
+        None => request.headers_mut().remove(SOURCE),
+    };
     let caller = caller_header(request.extensions().get::<Caller>().map(|caller| caller.node));
     let class = TrafficClass::of_call(request.uri().path());
     match leader_client.forward(class, request, Some(caller)).await {

@@ -10,12 +10,12 @@ use futures_util::stream::BoxStream;
 use mesh_core::assignment::AssignmentDigest;
 use mesh_core::id::{NodeId, SessionId, TaskId};
 use mesh_core::leader::Event;
+use mesh_core::leader::Source;
 use mesh_core::object::{LocalData, NodeDescription, TaskStatus, VOLUME_IDENTITY_VERSION, VolumeReport};
 use mesh_core::version::{ClusterVersion, NeedsUpgrade};
 use mesh_raft::Raft;
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::envelope;
-use mesh_rpc::listener::Peer;
 use mesh_rpc::proto::dispatcher_server::Dispatcher;
 use mesh_rpc::proto::{
     self, AgentMessage, Applied, Heartbeat, Hello, ManagerMessage, Reachable, Statuses, Unschedulable,
@@ -97,7 +97,7 @@ impl Dispatcher for DispatcherService {
         request: Request<Streaming<AgentMessage>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
         let peer = caller(&request)?;
-        let source = request.extensions().get::<Peer>().and_then(Peer::direct_address);
+        let source = crate::forward::source(&request);
         let leader = self.leader().await?;
         let mut inbound = request.into_inner();
         let first = inbound.message().await?.and_then(|message| message.kind);
@@ -166,7 +166,7 @@ impl DispatcherService {
 fn opened(
     node: NodeId,
     session: SessionId,
-    source: Option<IpAddr>,
+    source: Option<Source>,
     hello: &Hello,
     outbound: Option<Outbound>,
 ) -> Result<Opened, Status> {
@@ -215,7 +215,7 @@ fn payload_bytes(kind: &agent_message::Kind) -> usize {
 async fn listen(
     node: NodeId,
     session: SessionId,
-    source: Option<IpAddr>,
+    source: Option<Source>,
     mut inbound: Streaming<AgentMessage>,
     leader: &Inbox,
     queue: &Queue,
@@ -274,7 +274,7 @@ fn check_version(kind: &agent_message::Kind, version: ClusterVersion) -> Result<
 fn to_input(
     node: NodeId,
     session: SessionId,
-    source: Option<IpAddr>,
+    source: Option<Source>,
     kind: agent_message::Kind,
     queue: &Queue,
 ) -> Result<Input, Status> {

@@ -1,9 +1,11 @@
 //! The `Join` service, which checks a join token, adds the node to the cluster and issues its certificate.
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use mesh_core::command::{JoinNode, Refusal, join_node, rejoin_node};
+use mesh_core::encryption::is_public;
 use mesh_core::id::NodeId;
 use mesh_core::object::{Cluster, Node, NodeDescription};
 use mesh_core::spec::{Availability, NodeSpec, Role};
@@ -39,6 +41,7 @@ impl Join for JoinService {
         // A caller that presents a node certificate is rejoining and keeps its node ID. The authorization layer has
         // already rejected the certificates of removed nodes.
         let rejoin = request.extensions().get::<Caller>().map(|caller| caller.node);
+        let source = crate::forward::source(&request).map(|source| source.addr);
         let request = request.into_inner();
         let store = self.raft.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let cluster = store
@@ -60,7 +63,7 @@ impl Join for JoinService {
             certificate_role,
             SystemTime::now(),
         )?;
-        let node = build_join_node(id, role, cluster, &request)?;
+        let node = build_join_node(id, role, cluster, &request, source)?;
         self.add(&node, rejoin.is_some()).await?;
         if let Some(other) = node_with_same_hostname(&store, &node) {
             tracing::warn!(node = %id, %other, "two nodes have the same hostname; hostname constraints will match both");
@@ -73,6 +76,7 @@ impl Join for JoinService {
             trust: cluster.trust.clone(),
             managers: managers(&store),
             cluster_version: cluster.version.into(),
+            warnings: plaintext_warning(&store, &node).into_iter().collect(),
         }))
     }
 }
@@ -93,6 +97,17 @@ impl JoinService {
     }
 }
 
+/// Returns a warning if `node` joins a plaintext cluster from a public address.
+fn plaintext_warning(store: &Store, node: &JoinNode) -> Option<String> {
+    let public = [node.data_path_addr, node.addr].into_iter().chain(node.source).find(|it| is_public(*it))?;
+    (!store.encryption().encrypts()).then(|| {
+        format!(
+            "this node has the public address {public}, but traffic between nodes is neither encrypted nor \
+             authenticated; run `meshctl swarm update --encryption on` on a manager"
+        )
+    })
+}
+
 /// Derives a new node's ID from its certificate request, so that a retry after a lost response gets the same ID.
 fn derive_node_id(certificate_request: &str) -> NodeId {
     let digest = Sha256::digest(certificate_request);
@@ -110,9 +125,11 @@ fn build_join_node(
     role: Role,
     cluster: &Cluster,
     request: &JoinRequest,
+    source: Option<IpAddr>,
 ) -> Result<JoinNode, Status> {
-    let description: NodeDescription =
+    let mut description: NodeDescription =
         envelope::open("the node's description", request.description.as_ref())?;
+    description.addresses = request.interface_addrs.iter().copied().map(Ipv4Addr::from_bits).collect();
     let availability: Availability =
         envelope::open("the node's availability", request.availability.as_ref())?;
     Ok(JoinNode {
@@ -121,6 +138,7 @@ fn build_join_node(
         description,
         addr: address("advertise address", &request.advertise_addr)?,
         data_path_addr: address("data path address", &request.data_path_addr)?,
+        source,
         manager: None,
         issuer: cluster.signer,
     })

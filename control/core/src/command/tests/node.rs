@@ -15,11 +15,12 @@ fn repeated_join_has_no_effect_and_invalid_join_is_rejected() {
         (|join| join.description.hostname.clear(), "invalid hostname: must be 1 to 255 bytes long"),
         (
             |join| join.data_path_addr = "0.0.0.0".parse().unwrap(),
-            "invalid data path address: 0.0.0.0 is not a unicast IPv4 address that other nodes can reach",
+            "invalid data path address: 0.0.0.0 is not a unicast address that other nodes can reach",
         ),
         (
             |join| join.data_path_addr = "fd00::1".parse().unwrap(),
-            "invalid data path address: fd00::1 is not a unicast IPv4 address that other nodes can reach",
+            "the data path address fd00::1 is an IPv6 address, which only an encrypted cluster supports; run \
+             `meshctl swarm update --encryption on` on a manager, and try again when it has finished",
         ),
         (
             |join| join.addr = "224.0.0.1".parse().unwrap(),

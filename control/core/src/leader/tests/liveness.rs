@@ -291,7 +291,7 @@ fn invalid_data_path_address_is_ignored() {
             description,
             addr,
             data_path_addr: reported,
-            source: Some(addr),
+            source: Some(Source::direct(addr)),
             held,
         };
         let actions = leader.step(event, now, &mut entropy);

@@ -93,7 +93,7 @@ fn data_path_address_is_unproven_without_session_from_it() {
     {
         let mut event = opened(2, 8);
         if let Event::SessionOpened { data_path_addr, source, .. } = &mut event {
-            (*data_path_addr, *source) = (reported, from);
+            (*data_path_addr, *source) = (reported, from.map(Source::direct));
         }
         now = now + Duration::from_secs(1);
         let actions = leader.step(event, now, &mut entropy);

@@ -164,13 +164,14 @@ impl VirtualCluster {
             node.join.description.volumes = Some(volumes);
             let (description, addr) = (Box::new(node.join.description.clone()), node.join.addr);
             let data_path_addr = node.join.data_path_addr;
+            let source = crate::leader::Source::direct(node.join.source.unwrap_or(addr));
             self.step(Event::SessionOpened {
                 node: id,
                 session,
                 description,
                 addr,
                 data_path_addr,
-                source: Some(addr),
+                source: Some(source),
                 held: None,
             });
             return self.send_next_message(id, session, beats);
@@ -193,6 +194,7 @@ impl VirtualCluster {
         node.join.description.volumes = Some(node.agent.disk.report());
         let (description, addr) = (Box::new(node.join.description.clone()), node.join.addr);
         let data_path_addr = node.join.data_path_addr;
+        let source = crate::leader::Source::direct(node.join.source.unwrap_or(addr));
         node.agent.begin_session();
         let held = node.agent.held();
         self.step(Event::SessionOpened {
@@ -201,7 +203,7 @@ impl VirtualCluster {
             description,
             addr,
             data_path_addr,
-            source: Some(addr),
+            source: Some(source),
             held,
         });
         if self.nodes[&id].session == Some(session) {

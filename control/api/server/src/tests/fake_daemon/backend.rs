@@ -138,7 +138,7 @@ impl AdminBackend for FakeDaemon {
         Ok(())
     }
 
-    async fn join(&self, _request: JoinRequest) -> Result<(), ApiError> {
+    async fn join(&self, _request: JoinRequest) -> Result<Vec<String>, ApiError> {
         Err(unavailable("Timeout was reached before node joined."))
     }
 
@@ -252,6 +252,10 @@ impl ObserveBackend for FakeDaemon {
 
     async fn diagnostics(&self) -> Result<Diagnostics, ApiError> {
         Ok(Diagnostics::default())
+    }
+
+    async fn paths(&self) -> Result<Vec<mesh_api::mesh::PeerPath>, ApiError> {
+        Ok(Vec::new())
     }
 
     async fn counters(&self) -> Result<Counters, ApiError> {
