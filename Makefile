@@ -120,7 +120,7 @@ NETWORK_TESTS := doctor:: egress:: encryption:: ingress:: interfaces:: isolation
 test-full: export MESH_LONG := 1
 test-full: export MESH_LAB_TMPFS := false
 test-full: export NEXTEST_PROFILE := full
-test-full: test test-upgrade test-clients test-traffic test-dashboard ## run `test` and `test-lab` with all repetitions, `test-upgrade`, `test-clients`, `test-traffic`, `test-dashboard`, and the lab tests on Docker, with XDP and with direct replies (takes hours)
+test-full: test test-upgrade test-clients test-traffic test-encryption test-dashboard ## run `test` and `test-lab` with all repetitions, `test-upgrade`, `test-clients`, `test-traffic`, `test-encryption`, `test-dashboard`, and the lab tests on Docker, with XDP and with direct replies (takes hours)
 	@echo '==> running the lab tests on the Docker runtime'
 	@MESH_RUNTIME=docker $(AS_ROOT) $(TEST) --test lab
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored compose_directories::
@@ -144,6 +144,13 @@ test-traffic: root ## test canaries behind nginx, Caddy and Traefik, and update 
 	@.ci/setup clients
 	@cargo build $(WORKSPACE) --bins --test lab
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture canary_matrix:: stack_traffic:: _budgets::
+
+.PHONY: test-encryption
+test-encryption: export MESH_LAB_TMPFS ?= true
+test-encryption: root ## capture an encrypted cluster's traffic, and switch, upgrade and stop its managers under load
+	@.ci/setup tests
+	@cargo build $(WORKSPACE) --bins --test lab
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture cluster_encryption:: upgrade::encryption_
 
 .PHONY: test-dashboard
 test-dashboard: export MESH_LAB_TMPFS ?= true

@@ -169,7 +169,11 @@ fn dashboard_shows_denied_traffic_canary_and_failed_node() {
     lab.fault(&["crash", "n3"]);
     lab.wait_node_status(3, "down");
     viewer.check("failed-node", "", &["2/3", "n3"]);
-    viewer.check("nodes", "nodes", &["manager (leader)", "down", "Checked", "CPU", "Memory", "Disk"]);
+    viewer.check(
+        "nodes",
+        "nodes",
+        &["manager (leader)", "down", "Checked", "direct", "Encrypted", "CPU", "Memory", "Disk"],
+    );
 }
 
 #[test]

@@ -10,8 +10,8 @@ use crate::harness::Lab;
 fn doctor_reports_blocked_ports_and_unreachable_nodes() {
     let lab = Lab::up("doctor", 3);
     lab.wait_converged();
-    let paths = lab.must("doctor --format {{.MTU}}/{{.Status}}");
-    assert_eq!(paths, "1500/ok\n".repeat(6));
+    let paths = lab.must("doctor --format {{.Path}}/{{.Encrypted}}/{{.MTU}}/{{.Status}}");
+    assert_eq!(paths, "direct/no/1500/ok\n".repeat(6));
     let status =
         lab.must("swarm upgrade status --format {{.Hostname}}/{{.EngineVersion}}/{{.ClusterVersion}}");
     let (release, version) = (env!("CARGO_PKG_VERSION"), VersionRange::SUPPORTED.max);
@@ -25,6 +25,7 @@ fn doctor_reports_blocked_ports_and_unreachable_nodes() {
     assert!(
         ran.stderr.contains("n2 to n3 (192.0.2.13): no response on 4789/udp") && !ran.stderr.contains("7946")
     );
+    assert_eq!(ran.stdout.matches(" unreachable ").count(), 2);
     assert!(lab.ctl_on(3, &["doctor"]).stderr.contains("n3 to 192.0.2.12: no response on 4789/udp"));
     lab.fault(&["kill", "n3"]);
     assert!(lab.ctl(&["doctor"]).stderr.contains("n3: not checked"));

@@ -22,7 +22,8 @@ pub fn deploy(lab: &Lab) -> (String, SocketAddrV4) {
     (near.id, SocketAddrV4::new(address(&far), 80))
 }
 
-fn keys(lab: &Lab, node: u8) -> String {
+/// Returns the public keys that a node has published.
+pub fn keys(lab: &Lab, node: u8) -> String {
     lab.cluster(&format!("/nodes/n{node}"))["Description"]["Engine"]["Labels"]["overlay-keys"].to_string()
 }
 
@@ -63,6 +64,23 @@ fn no_packets_are_lost_when_daemons_are_restarted_or_keys_are_rotated() {
 }
 
 #[test]
+fn node_keeps_its_key_across_reboot() {
+    let lab = Lab::up("keyboot", 2);
+    let (task, _) = deploy(&lab);
+    let wait_for_tasks = |count| {
+        let listed = || lab.inside_task(1, &task, || addresses("tasks.web")).len();
+        lab.wait(&format!("{count} usable tasks"), || (listed() == count).then_some(()));
+    };
+    wait_for_tasks(2);
+    let before = keys(&lab, 2);
+    lab.fault(&["crash", "n2"]);
+    wait_for_tasks(1);
+    lab.fault(&["start", "n2"]);
+    wait_for_tasks(2);
+    assert_eq!(keys(&lab, 2), before);
+}
+
+#[test]
 fn encryption_server_runs_only_while_needed() {
     let lab = Lab::up("sealed", 2);
     lab.wait_converged();
@@ -83,7 +101,7 @@ fn encryption_server_runs_only_while_needed() {
                 "--",
                 "sh",
                 "-c",
-                "ss -uln | grep '192.*:7946' || ip link show mesh-enc",
+                "ss -uln | grep -F '*:7946' || ip link show mesh-enc",
             ])
             .code
                 == 0
@@ -113,6 +131,7 @@ fn task_behind_dead_tunnel_gets_no_connections() {
             "n1"
         );
     }
+    assert!(lab.must(&format!("explain {task} web:80")).contains("n1 avoids n2"));
     nft("delete table inet f");
     wait_for_tasks(2);
 }

@@ -342,3 +342,20 @@ fn upgrade_from_last_release_disturbs_no_traffic() {
         "cache/node\ncache/node\nrows/cluster\n"
     );
 }
+
+#[test]
+#[ignore = "takes two minutes; run `make test-encryption`"]
+fn encryption_switch_and_new_executable_disturb_no_traffic() {
+    let copy = TempDir::new().unwrap();
+    fs::copy(bin().join("meshd"), copy.path().join("meshd")).unwrap();
+    let cluster = Cluster::start("onoff", &bin());
+    let turn = |setting| {
+        cluster.lab.must(&format!("swarm update --encryption {setting}"));
+        cluster.wait_for_requests();
+    };
+    cluster.under_load(|| {
+        ["on", "off", "on"].into_iter().for_each(turn);
+        cluster.switch(&NODES, copy.path());
+        turn("off");
+    });
+}

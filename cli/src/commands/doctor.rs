@@ -1,7 +1,7 @@
 //! The `meshctl doctor` command, which diagnoses network problems between nodes.
 
 use clap::Args;
-use mesh_api::mesh::{Diagnostics, PeerPath};
+use mesh_api::mesh::{Diagnostics, PathRoute, PeerPath};
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -13,7 +13,8 @@ use crate::output::text::{plural, printable, short_duration};
 #[derive(Debug, Args)]
 #[command(
     after_help = "On a manager, this checks the network path between every pair of nodes. On a worker, it checks \
-         only the paths from that worker. The exit status is 1 if a problem is found."
+         only the paths from that worker. The exit status is 1 if a problem is found. A relayed path is only a \
+         warning.\n\nExamples:\n  meshctl doctor\n  meshctl doctor --format '{{.From}} {{.To}} {{.Path}} {{.Endpoint}}'"
 )]
 pub struct DoctorArgs {
     /// Format output as 'json' or using a Go template, such as '{{.From}} {{.To}} {{.MTU}}'
@@ -35,8 +36,11 @@ const FIELDS: &[(&str, &str)] = &[
     ("Encryption", "ENCRYPTION"),
     ("Status", "STATUS"),
     ("Version", "VERSION"),
+    ("Path", "PATH"),
+    ("Encrypted", "ENCRYPTED"),
+    ("Endpoint", "ENDPOINT"),
 ];
-const COLUMNS: &[&str] = &["From", "Version", "To", "MTU", "RoundTrip", "Encryption", "Status"];
+const COLUMNS: &[&str] = &["From", "Version", "To", "Path", "RoundTrip", "MTU", "Encrypted", "Status"];
 
 /// Prints a table of the network paths between nodes, then each problem to standard error. Fails if there is any
 /// problem.
@@ -80,12 +84,23 @@ fn peer(path: &PeerPath) -> String {
 }
 
 fn row(node: &str, version: &str, path: &PeerPath) -> Row {
-    let mtu = if path.mtu == 0 { "-".to_owned() } else { path.mtu.to_string() };
     let encryption = path.encrypted.map_or("-", |agreed| if agreed { "up" } else { "down" });
-    let status = if path.problems.is_empty() { "ok" } else { "problem" };
-    Row::new(
-        FIELDS,
-        [node, &peer(path), &mtu, &short_duration(path.round_trip), encryption, status, version]
-            .map(printable),
-    )
+    let status = match path.route {
+        _ if !path.problems.is_empty() => "problem",
+        PathRoute::Unknown if path.round_trip == 0 => "unknown",
+        _ => "ok",
+    };
+    let cells = [
+        node,
+        &peer(path),
+        &path.mtu_text(),
+        &short_duration(path.round_trip),
+        encryption,
+        status,
+        version,
+        &path.route_text(),
+        path.encrypted_text(),
+        &path.endpoint,
+    ];
+    Row::new(FIELDS, cells.map(printable))
 }

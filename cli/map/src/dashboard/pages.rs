@@ -70,7 +70,7 @@ pub fn page(name: &str, query: &Query, host: &str) -> Option<Markup> {
             html! {
                 div.heading { h1 { "Nodes" } }
                 section.card { (region("nodes?", 2)) }
-                (card("Findings of meshctl doctor", "doctor?", 60))
+                (card("Paths and findings of meshctl doctor", "doctor?", 60))
             },
         ),
         _ => return None,

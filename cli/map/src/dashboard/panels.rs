@@ -7,7 +7,7 @@ use mesh_api::engine::service::{NAMESPACE_LABEL, Service, TaskSpec};
 use mesh_api::engine::task::Task;
 use mesh_api::human::{printable, short_task_name};
 use mesh_api::map::{ClusterUsage, MapEdge, ServiceMap};
-use mesh_api::mesh::{Diagnostics, Flow, Vip};
+use mesh_api::mesh::{Diagnostics, Flow, PathRoute, PeerPath, Vip};
 use mesh_api::percent_encode;
 use mesh_api::policy::ConnectionCheck;
 
@@ -367,14 +367,37 @@ pub async fn nodes(daemon: &Daemon) -> Result<Markup, String> {
     Ok(table(headings, nodes.iter().map(row)))
 }
 
-/// Renders the findings of `meshctl doctor`.
+/// Renders the paths between all nodes, starting with those that need attention.
+fn path_table(reports: &[Diagnostics]) -> Markup {
+    let health = |path: &PeerPath| match path.route {
+        PathRoute::Direct if path.problems.is_empty() => Health::Good,
+        PathRoute::Direct | PathRoute::Relayed => Health::Degraded,
+        PathRoute::Unreachable => Health::Failing,
+        PathRoute::Unknown => Health::Unknown,
+    };
+    let mut paths: Vec<_> =
+        reports.iter().flat_map(|it| it.paths.iter().map(|path| (&it.node, path))).collect();
+    paths.sort_by_key(|(_, path)| health(path) == Health::Good);
+    let row = |(node, path): (&String, &PeerPath)| {
+        [
+            html! { strong { (node) " → " (path.peer_name()) } },
+            badge(health(path), &path.route_text()),
+            optional((path.round_trip != 0).then(|| duration(path.round_trip))),
+            optional((path.mtu != 0).then_some(path.mtu)),
+            text(path.encrypted_text()),
+        ]
+    };
+    table(["Nodes", "Path", "Round trip", "MTU", "Encrypted"], paths.into_iter().map(row))
+}
+
+/// Renders the paths and the findings of `meshctl doctor`.
 pub async fn doctor(daemon: &Daemon) -> Result<Markup, String> {
     let reports: Vec<Diagnostics> = daemon.lines("/mesh/v1/cluster/diagnostics").await?;
     let mut findings = Vec::new();
     for Diagnostics { node, problems, advice, paths, .. } in &reports {
         findings.extend(problems.iter().map(|problem| (Health::Failing, node.clone(), problem)));
         for path in paths {
-            let peer = if path.peer.is_empty() { &path.address } else { &path.peer };
+            let peer = path.peer_name();
             findings.extend(
                 path.problems.iter().map(|problem| (Health::Failing, format!("{node} → {peer}"), problem)),
             );
@@ -385,5 +408,6 @@ pub async fn doctor(daemon: &Daemon) -> Result<Markup, String> {
     Ok(html! {
         ul.checks { @for (health, subject, finding) in &findings { li { (badge(*health, subject)) div { (finding) } } } }
         p.empty { @if findings.is_empty() { "No problems. " } "Checked " (reports.len()) " nodes and " (paths) " paths between them." }
+        @if paths > 0 { (path_table(&reports)) }
     })
 }

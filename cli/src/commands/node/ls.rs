@@ -3,18 +3,22 @@
 use clap::Args;
 use mesh_api::engine::node::Node;
 use mesh_api::engine::swarm::TlsInfo;
+use mesh_api::label::ZONE;
+use mesh_api::mesh::PeerPath;
 
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::output::list::{ListArgs, Listing, Row};
 use crate::output::natural_order::natural_order;
-use crate::output::text::title;
+use crate::output::text::{short_duration, title};
 
 /// Arguments of `meshctl node ls`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl node ls\n  meshctl node ls --filter role=worker --format '{{.Hostname}}'"
+    after_help = "PATH, ROUND TRIP, MTU and ENCRYPTED describe the last known path from the manager that is marked \
+         with *. `meshctl doctor` checks the paths between all nodes.\n\n\
+         Examples:\n  meshctl node ls\n  meshctl node ls --filter role=worker --format '{{.Hostname}} {{.Path}}'"
 )]
 pub struct LsArgs {
     #[command(flatten)]
@@ -32,31 +36,53 @@ const FIELDS: &[(&str, &str)] = &[
     ("TLSStatus", "TLS STATUS"),
     ("Address", "ADDRESS"),
     ("Marked", "ID"),
+    ("Path", "PATH"),
+    ("RoundTrip", "ROUND TRIP"),
+    ("MTU", "MTU"),
+    ("Encrypted", "ENCRYPTED"),
+    ("Zone", "ZONE"),
+];
+
+/// The default columns, starting with Docker's. The last is shown only if a node has a zone.
+const COLUMNS: &[&str] = &[
+    "Marked",
+    "Hostname",
+    "Status",
+    "Availability",
+    "ManagerStatus",
+    "EngineVersion",
+    "Path",
+    "RoundTrip",
+    "MTU",
+    "Encrypted",
+    "Zone",
 ];
 
 /// Lists nodes, sorted by hostname.
 pub async fn run(args: &LsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let nodes = client.nodes(&args.list.filters()).await?;
     let swarm = client.info().await?.swarm;
-    listing(nodes, &swarm.node_id, swarm.cluster.as_ref().map(|cluster| &cluster.tls_info))
+    // An older meshd lacks this endpoint, and the discovery socket denies it. The paths are then shown as unknown.
+    let paths: Vec<PeerPath> = client.http().get("/mesh/v1/paths").await.unwrap_or_default();
+    listing(nodes, &paths, &swarm.node_id, swarm.cluster.as_ref().map(|cluster| &cluster.tls_info))
         .show(&args.list, output)
 }
 
-fn listing(mut nodes: Vec<Node>, own: &str, cluster_tls: Option<&TlsInfo>) -> Listing {
+fn listing(mut nodes: Vec<Node>, paths: &[PeerPath], own: &str, cluster_tls: Option<&TlsInfo>) -> Listing {
     nodes.sort_by(|one, other| {
         let names = natural_order(&one.description.hostname, &other.description.hostname);
         names.then_with(|| one.id.cmp(&other.id))
     });
-    let rows = nodes.into_iter().map(|node| row(node, own, cluster_tls)).collect();
-    Listing {
-        fields: FIELDS,
-        columns: &["Marked", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion"],
-        rows,
-    }
+    let has_zones = nodes.iter().any(|node| node.spec.labels.contains_key(ZONE));
+    let rows = nodes.into_iter().map(|node| row(node, paths, own, cluster_tls)).collect();
+    Listing { fields: FIELDS, columns: &COLUMNS[..COLUMNS.len() - usize::from(!has_zones)], rows }
 }
 
-fn row(node: Node, own: &str, cluster_tls: Option<&TlsInfo>) -> Row {
+fn row(node: Node, paths: &[PeerPath], own: &str, cluster_tls: Option<&TlsInfo>) -> Row {
     let is_own = node.id == own;
+    let path = paths.iter().find(|path| path.peer_id == node.id).cloned().unwrap_or_default();
+    let (route, encrypted) =
+        if is_own { ("-".to_owned(), "-") } else { (path.route_text(), path.encrypted_text()) };
     let manager = match node.manager_status {
         Some(status) if status.leader => "Leader".to_owned(),
         Some(status) => title(&status.reachability),
@@ -81,6 +107,11 @@ fn row(node: Node, own: &str, cluster_tls: Option<&TlsInfo>) -> Row {
             tls_status.to_owned(),
             node.status.addr,
             marked,
+            route,
+            short_duration(path.round_trip),
+            path.mtu_text(),
+            encrypted.to_owned(),
+            node.spec.labels.get(ZONE).cloned().unwrap_or_default(),
         ],
     )
     .with_flag("Self", is_own)
@@ -94,7 +125,7 @@ mod tests {
     use crate::tests::captured;
 
     #[test]
-    fn node_table_matches_docker_columns() {
+    fn node_table_starts_with_docker_columns() {
         let nodes = r#"[{"ID":"bbbbbbbbbbbbbbbbbbbbbbbbb","Description":{"Hostname":"n2","Engine":{"EngineVersion":"0.1.0"}},
             "Spec":{"Availability":"drain"},"Status":{"State":"down"}},
             {"ID":"aaaaaaaaaaaaaaaaaaaaaaaaa","Description":{"Hostname":"n1","Engine":{"EngineVersion":"0.1.0"}},
@@ -102,14 +133,27 @@ mod tests {
             "Reachability":"reachable"}}]"#;
         let nodes: Vec<Node> = decode(nodes.as_bytes()).unwrap();
         let text = captured(|output| {
-            listing(nodes, "aaaaaaaaaaaaaaaaaaaaaaaaa", None).show(&ListArgs::default(), output)
+            listing(nodes, &[], "aaaaaaaaaaaaaaaaaaaaaaaaa", None).show(&ListArgs::default(), output)
         });
         assert_eq!(
             text,
-            "ID                            HOSTNAME   STATUS    AVAILABILITY   MANAGER STATUS   ENGINE VERSION\n\
-             aaaaaaaaaaaaaaaaaaaaaaaaa *   n1         Ready     Active         Leader           0.1.0\n\
-             bbbbbbbbbbbbbbbbbbbbbbbbb     n2         Down      Drain                           0.1.0\n"
+            "ID                            HOSTNAME   STATUS    AVAILABILITY   MANAGER STATUS   ENGINE VERSION   \
+             PATH      ROUND TRIP   MTU       ENCRYPTED\n\
+             aaaaaaaaaaaaaaaaaaaaaaaaa *   n1         Ready     Active         Leader           0.1.0            \
+             -         -            -         -\n\
+             bbbbbbbbbbbbbbbbbbbbbbbbb     n2         Down      Drain                           0.1.0            \
+             unknown   -            -         unknown\n"
         );
+    }
+
+    #[test]
+    fn node_table_shows_relay_and_zone() {
+        let nodes = decode(br#"[{"ID":"a","Spec":{"Labels":{"mesh.zone":"home"}}}]"#).unwrap();
+        let path = br#"{"PeerID":"a","Route":"Relayed","Relay":"n1","RoundTrip":2000000,"MTU":1400,"EncryptsAll":true}"#;
+        let paths = [serde_json::from_slice(path).unwrap()];
+        let text = captured(|output| listing(nodes, &paths, "", None).show(&ListArgs::default(), output));
+        let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(words.ends_with("ZONE a relayed via n1 2.000ms 1400 yes home"), "{text}");
     }
 
     #[test]
@@ -118,7 +162,10 @@ mod tests {
         let nodes = format!("[{}]", ["n10", "n2", "n1"].map(node).join(","));
         let nodes: Vec<Node> = decode(nodes.as_bytes()).unwrap();
         let args = ListArgs { quiet: true, ..ListArgs::default() };
-        assert_eq!(captured(|output| listing(nodes, "", None).show(&args, output)), "n1id\nn2id\nn10id\n");
+        assert_eq!(
+            captured(|output| listing(nodes, &[], "", None).show(&args, output)),
+            "n1id\nn2id\nn10id\n"
+        );
     }
 
     #[test]
@@ -127,7 +174,8 @@ mod tests {
             {"ID":"c","Description":{"TLSInfo":{"TrustRoot":"old"}}}]"#;
         let tls = TlsInfo { trust_root: "new".to_owned(), ..TlsInfo::default() };
         let args = ListArgs { format: Some("{{.TLSStatus}}".to_owned()), ..ListArgs::default() };
-        let text = captured(|output| listing(decode(nodes).unwrap(), "", Some(&tls)).show(&args, output));
+        let text =
+            captured(|output| listing(decode(nodes).unwrap(), &[], "", Some(&tls)).show(&args, output));
         assert_eq!(text, "Unknown\nReady\nNeeds Rotation\n");
     }
 }

@@ -10,6 +10,7 @@ pub(crate) mod explain;
 pub mod flows;
 pub mod metrics;
 pub(crate) mod nodes;
+pub mod paths;
 pub(crate) mod policy;
 pub(crate) mod status;
 pub mod traffic;
@@ -22,7 +23,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
-use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, Vip};
+use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, PeerPath, Vip};
 use mesh_dataplane::Dataplane;
 use mesh_dns::question::{Explanation, Question};
 use mesh_manager::convergence::ConvergenceStatus;
@@ -66,6 +67,9 @@ pub trait ObserveBackend: Send + Sync + 'static {
 
     /// Runs the `meshctl doctor` checks on the network paths from this node to its peers.
     async fn diagnostics(&self) -> Result<Diagnostics, ApiError>;
+
+    /// Returns the last known state of the paths from this node to its peers, without sending probes.
+    async fn paths(&self) -> Result<Vec<PeerPath>, ApiError>;
 
     /// Returns the counters of this node's dataplane and DNS server.
     async fn counters(&self) -> Result<Counters, ApiError>;

@@ -2,6 +2,7 @@
 //!
 //! `docs/reference/api.md` is generated from the doc comments of these types, so they describe the JSON form.
 
+mod path;
 mod stack;
 mod watch;
 
@@ -9,6 +10,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::path::{PathRoute, PeerPath};
 pub use self::stack::{
     ImageLookup, PlannedContent, PlannedService, ServiceEffect, StackPlan, StackProblem, StackRequest,
     StackRolledBack,
@@ -306,25 +308,6 @@ pub struct RestoredCluster {
     pub secrets: u64,
     /// Number of configs.
     pub configs: u64,
-}
-
-/// The result of probing the network path to another node and back.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct PeerPath {
-    /// The peer's tunnel address.
-    pub address: String,
-    /// The peer's hostname. Set only in cluster-wide responses.
-    pub peer: String,
-    /// Path MTU in bytes, including the tunnel headers, or 0 if unknown.
-    #[serde(rename = "MTU")]
-    pub mtu: u16,
-    /// Round-trip time in nanoseconds, or 0 if no probe was answered.
-    pub round_trip: u64,
-    /// Whether the two nodes have agreed on encryption keys. Null if they share no encrypted network.
-    pub encrypted: Option<bool>,
-    /// Descriptions of problems with this path.
-    pub problems: Vec<String>,
 }
 
 /// The queried node's dataplane counters. Packet counters start when the eBPF maps are created.

@@ -3,24 +3,26 @@
 //! Each node checks its own network paths. The leader collects the results from all nodes and compares their clocks
 //! with its own. `meshctl` prints each finding after the name of the node or node pair.
 
-use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
 use futures_util::{StreamExt, stream};
-use mesh_api::mesh::{Diagnostics, PeerPath};
+use mesh_api::mesh::{Diagnostics, PathRoute, PeerPath};
+use mesh_core::encryption::{Stage, is_public};
 use mesh_core::label_findings::LabelFindings;
 use mesh_core::object::{Node, NodeDescription, NodeState};
 use mesh_core::object::{Task, VOLUME_IDENTITY_VERSION};
-use mesh_dataplane::{PathStatus, PathStatuses};
+use mesh_core::store::Store;
+use mesh_dataplane::PathStatuses;
 use mesh_rpc::clock::now;
 use tokio::time::timeout;
 
 use super::ObserveApi;
 use super::nodes::{Cluster, Nodes};
+use super::paths::{self, Directory};
 use crate::cluster::LocalState;
 use crate::cluster::nodes::NodeError;
 use crate::error::ApiError;
@@ -47,48 +49,75 @@ const PEER_UNREACHABLE: &str = "the peer is down and does not respond to probes"
 /// The problem that is reported for a network path whose peer is marked down but still responds to probes.
 const PEER_DOWN_BUT_REACHABLE: &str = "the peer is marked down but responds to probes: its meshd is not running, or cannot reach a manager \
      on 2377/tcp";
+/// The advice for a node that has a relayed path.
+const RELAYED: &str = "a manager relays traffic to some peers, which is slower and stops without the managers; for a \
+     direct path, allow or forward 7946/udp to one node of each relayed pair";
 
-/// Builds this node's diagnostics. `paths` holds the probe results for the network paths to other nodes, or is `None`
-/// if probing was not possible. `sessions` records, for each peer that needs encryption, whether an encrypted session
-/// is established.
+/// Builds the diagnostics of this node, which has applied `stage`. `vxlan` holds the results of the VXLAN checks, or is
+/// `None` if they did not run.
 pub fn report(
     node: String,
-    paths: Option<PathStatuses>,
+    stage: Stage,
+    vxlan: Option<PathStatuses>,
     sessions: &mesh_agent::encryption::Sessions,
 ) -> Diagnostics {
-    let unchecked = paths
-        .is_none()
+    let unchecked = (vxlan.is_none() && !stage.encrypts())
         .then(|| "cannot check network paths: this node uses IPsec, or its network is not set up".to_owned());
-    let unencrypted = sessions
-        .as_ref()
-        .err()
-        .map(|reason| format!("tasks on encrypted networks cannot reach other nodes: {reason}"));
-    let show =
-        |(peer, status)| path(peer, &status, sessions.as_ref().ok().and_then(|all| all.get(&peer).copied()));
+    let affected = if stage.encrypts() { "tasks" } else { "tasks on encrypted networks" };
+    let failure =
+        sessions.as_ref().err().map(|reason| format!("{affected} cannot reach other nodes: {reason}"));
+    let paths = paths::describe(stage, &vxlan.unwrap_or_default(), sessions);
+    let relayed = paths.iter().any(|path| path.route == PathRoute::Relayed).then(|| RELAYED.to_owned());
     Diagnostics {
         node,
         engine_version: env!("CARGO_PKG_VERSION").to_owned(),
         clock: now().0,
-        advice: Vec::from_iter(unchecked),
-        problems: Vec::from_iter(unencrypted),
-        paths: paths.into_iter().flatten().map(show).collect(),
+        advice: unchecked.into_iter().chain(relayed).collect(),
+        problems: Vec::from_iter(failure),
+        paths,
     }
 }
 
-fn path(peer: Ipv4Addr, status: &PathStatus, encrypted: Option<bool>) -> PeerPath {
-    let no_session = (encrypted == Some(false)).then(|| {
-        "no encrypted session with the peer: 7946/udp is blocked, or one node has not received the \
-         other's public key"
-            .to_owned()
-    });
-    PeerPath {
-        address: peer.to_string(),
-        peer: String::new(),
-        mtu: status.mtu.unwrap_or(0),
-        round_trip: status.round_trip.map_or(0, |time| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)),
-        encrypted,
-        problems: status.faults.iter().map(ToString::to_string).chain(no_session).collect(),
+/// Names the peers in the `paths` that `node` has reported. Unless `node` is down, adds the missing paths as unknown.
+fn complete_paths(directory: &Directory<'_>, node: &Node, paths: &mut Vec<PeerPath>) {
+    if !node.status.state.is_down_or_left() {
+        let reported: BTreeSet<_> = paths.iter().map(|path| path.address.clone()).collect();
+        let missing =
+            directory.0.iter().filter(|(number, peer)| peer.id != node.id && !reported.contains(*number));
+        paths.extend(missing.map(|(number, _)| PeerPath { address: number.clone(), ..PeerPath::default() }));
     }
+    for path in paths {
+        if !directory.name(path).is_some_and(|peer| peer.status.state.is_down_or_left()) {
+            continue;
+        }
+        if path.round_trip != 0 {
+            path.problems = vec![PEER_DOWN_BUT_REACHABLE.to_owned()];
+        } else if !path.problems.is_empty() {
+            path.problems = vec![PEER_UNREACHABLE.to_owned()];
+        }
+    }
+}
+
+/// Returns a problem description if a live node has not reached the encryption setting in the cluster's spec.
+fn unfinished_switch(store: &Store) -> Option<String> {
+    let wanted = if store.wants_encryption() { Stage::On } else { Stage::Off };
+    let status = mesh_convert::encryption::show(store);
+    (store.encryption() != wanted || !status.waiting.is_empty()).then(|| {
+        let summary =
+            format!("turning encryption {} has not finished (stage {})", wanted.name(), status.stage);
+        [vec![summary], status.waiting].concat().join("; ")
+    })
+}
+
+/// Returns a warning if `node` exchanges plaintext task traffic on a public address.
+fn public_plaintext(store: &Store, node: &Node) -> Option<String> {
+    let address = node.status.data_path_addr;
+    (is_public(address) && !store.wants_encryption()).then(|| {
+        format!(
+            "{address} is a public address, and traffic between nodes is neither encrypted nor authenticated; run \
+             `meshctl swarm update --encryption on`"
+        )
+    })
 }
 
 /// Collects the diagnostics of all nodes that have not left the cluster, sorted by host name. A node that is down or
@@ -101,25 +130,17 @@ async fn gather(cluster: impl Cluster) -> Vec<Diagnostics> {
         .cloned()
         .collect();
     nodes.sort_by_key(|node| node.description.hostname.clone());
-    // A machine that has rejoined the cluster appears as two nodes with the same address, and the old one is down.
-    // Insert the live nodes last, so that the address maps to the live node.
-    let (away, live): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.status.state.is_down_or_left());
-    let by_address: BTreeMap<_, _> =
-        away.into_iter().chain(live).map(|node| (node.status.data_path_addr.to_string(), node)).collect();
     let requests: Vec<_> = nodes.iter().map(|node| check_node(&cluster, node)).collect();
     let mut reports: Vec<Diagnostics> = stream::iter(requests).buffered(CONCURRENCY).collect().await;
-    for path in reports.iter_mut().flat_map(|report| &mut report.paths) {
-        let Some(peer) = by_address.get(&path.address) else { continue };
-        path.peer.clone_from(&peer.description.hostname);
-        if peer.status.state.is_down_or_left() {
-            path.problems = vec![
-                if path.round_trip == 0 { PEER_UNREACHABLE } else { PEER_DOWN_BUT_REACHABLE }.to_owned(),
-            ];
-        }
+    let store = cluster.store();
+    let directory = Directory::of(&store);
+    for (node, report) in nodes.iter().zip(&mut reports) {
+        complete_paths(&directory, node, &mut report.paths);
+        report.advice.extend(public_plaintext(&store, node));
     }
-    // The stored labels and the volumes belong to no single node, so the first report lists them.
+    // The remaining findings belong to no single node, so the first report lists them.
     if let Some(report) = reports.first_mut() {
-        let store = cluster.store();
+        report.problems.extend(unfinished_switch(&store));
         let blocked = store.blocked_volumes().into_iter();
         report.problems.extend(blocked.map(|(name, obstacle)| store.describe_obstacle(name, obstacle)));
         report.advice.extend(store.volumes().filter_map(|volume| store.split_volume_warning(volume)));

@@ -6,15 +6,14 @@
 mod target;
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use axum::Json as JsonResponse;
 use axum::extract::State;
-use mesh_api::mesh::{Diagnostics, DnsLookup};
+use mesh_api::mesh::{Diagnostics, DnsLookup, PathRoute};
 use mesh_api::policy::ConnectionCheck;
 use mesh_core::id::NodeId;
-use mesh_core::label::ENCRYPTED;
 use mesh_core::object::{Task, TaskState};
 use mesh_core::store::Store;
 use mesh_dataplane::desired::{CLOUD_METADATA, TASK_CLIENT};
@@ -24,6 +23,7 @@ use mesh_policy::Label;
 use mesh_rpc::proto::{CheckConnectionRequest, DiagnosticsRequest, Document, ResolveRequest};
 
 use self::target::{Backend, Obstacle, Port, Route};
+use super::paths::Directory;
 use super::policy::NodeFindings;
 use crate::cluster::ClusterApi;
 use crate::cluster::nodes::decode;
@@ -176,7 +176,9 @@ impl Explainer<'_> {
         let (host, name) = (self.host, task.name());
         self.pass(
             "network",
-            format!("{host} is outside the networks of {name}; mesh does not check the route to it"),
+            format!(
+                "{host} is outside the networks of {name}; mesh neither checks nor encrypts the route to it"
+            ),
         );
         let egress = self.report_policy(task, &verdicts, &format!("{}:{}", self.host, self.port));
         // If the target is a published port on a node, continue as for a task on the backend's node that connects to
@@ -219,7 +221,7 @@ impl Explainer<'_> {
         let zone = route.zone().map(|zone| format!(" (zone {zone})")).unwrap_or_default();
         self.pass("backends", names.join(", ") + &zone);
         if let Some(from) = route.node {
-            self.check_paths(from, backends).await?;
+            self.check_paths(from, backends, route.avoids_dead_tunnels()).await?;
         }
         let mut findings = Vec::new();
         for backend in backends {
@@ -261,7 +263,13 @@ impl Explainer<'_> {
     }
 
     /// Checks the tunnels from the node `from` to the nodes of `backends`, by running that node's diagnostics.
-    async fn check_paths(&mut self, from: NodeId, backends: &[Backend<'_>]) -> Result<(), Stop> {
+    /// With `has_failover`, a dead encrypted tunnel is an obstacle only if no backend remains.
+    async fn check_paths(
+        &mut self,
+        from: NodeId,
+        backends: &[Backend<'_>],
+        has_failover: bool,
+    ) -> Result<(), Stop> {
         let remote: Vec<_> = backends.iter().filter(|backend| backend.task.node != Some(from)).collect();
         let here = self.store.hostname(from);
         if remote.is_empty() {
@@ -269,28 +277,43 @@ impl Explainer<'_> {
             return Ok(());
         }
         let response = self.client(Some(from))?.diagnostics(DiagnosticsRequest {}).await;
-        let report: Diagnostics = decode(response.map_err(ApiError::from)?.get_ref())?;
-        let mut notes = BTreeSet::new();
+        let mut report: Diagnostics = decode(response.map_err(ApiError::from)?.get_ref())?;
+        let (directory, mut notes, mut remaining) =
+            (Directory::of(self.store), BTreeSet::new(), backends.len());
         for backend in remote {
             let Some(node) = backend.task.node.and_then(|node| self.store.node(node)) else { continue };
-            let there = &node.description.hostname;
-            let address: IpAddr = node.status.data_path_addr;
-            let Some(path) = report.paths.iter().find(|path| path.address == address.to_string()) else {
-                notes.insert(format!("{here} cannot check its path to {there}"));
+            let (there, number) = (&node.description.hostname, node.status.number().to_string());
+            let unchecked = format!("{here} cannot check its path to {there}");
+            let Some(path) = report.paths.iter_mut().find(|path| path.address == number) else {
+                notes.insert(unchecked);
                 continue;
             };
-            let is_encrypted =
-                self.store.network(backend.network).is_some_and(|it| it.spec.labels.contains_key(ENCRYPTED));
-            let works = if is_encrypted { path.encrypted != Some(false) } else { path.round_trip != 0 };
+            directory.name(path);
+            let is_encrypted = path.encrypts_all == Some(true)
+                || self.store.is_always_encrypted(backend.task, backend.network);
+            let works = match path.route {
+                _ if is_encrypted => path.encrypted,
+                PathRoute::Unknown if path.encrypts_all.is_some() => None,
+                _ => Some(path.round_trip != 0),
+            };
             let problems = path.problems.join("; ");
-            if !works {
-                let detail = format!("{here} cannot reach {there}: {problems}");
-                return Err(Obstacle { check: "path", detail, fix: "meshctl doctor".to_owned() }.into());
-            }
-            notes.insert(format!(
-                "{here} reaches {there}{}{problems}",
-                if problems.is_empty() { "" } else { ", but " }
-            ));
+            notes.insert(match works {
+                None => unchecked,
+                Some(true) => format!(
+                    "{here} reaches {there} ({}, {}){}{problems}",
+                    if path.route == PathRoute::Relayed { path.route_text() } else { "direct".to_owned() },
+                    if is_encrypted { "encrypted" } else { "not encrypted" },
+                    if problems.is_empty() { "" } else { ", but " }
+                ),
+                Some(false) if is_encrypted && has_failover && remaining > 1 => {
+                    remaining -= 1;
+                    format!("{here} avoids {there}: {problems}")
+                }
+                Some(false) => {
+                    let detail = format!("{here} cannot reach {there}: {problems}");
+                    return Err(Obstacle { check: "path", detail, fix: "meshctl doctor".to_owned() }.into());
+                }
+            });
         }
         self.pass("path", Vec::from_iter(notes).join("; "));
         Ok(())

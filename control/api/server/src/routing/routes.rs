@@ -26,7 +26,7 @@ use crate::docker::objects::{nodes, secrets_and_configs, services, stack_plan, t
 use crate::docker::standalone::{attach, handlers as standalone};
 use crate::docker::{disk_usage, events, images, networks, prune, registries, system, unsupported, volumes};
 use crate::observe::{
-    capture, diagnostics, dns, explain, flows, metrics, policy, status, traffic, usage, watch,
+    capture, diagnostics, dns, explain, flows, metrics, paths, policy, status, traffic, usage, watch,
 };
 
 const GET: Method = Method::GET;
@@ -172,6 +172,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/mesh/v1/vips", status::vips, ThisNode).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/counters", status::counters, ThisNode).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/flows", flows::of_node, ThisNode).endless(FOLLOW).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/paths", paths::list, ThisNode).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/diagnostics", diagnostics::of_node, ThisNode),
     Route::new(GET, "/mesh/v1/dns", dns::of_node, ThisNode),
     Route::new(GET, "/mesh/v1/dns/questions", dns::dns_queries, ThisNode).endless(Always),

@@ -105,6 +105,11 @@ impl<'a> Route<'a> {
             .then_some(zone)
     }
 
+    /// Returns whether the connection goes to another backend if the encrypted tunnel to a backend is dead.
+    pub fn avoids_dead_tunnels(&self) -> bool {
+        self.is_balanced && self.store.cluster_version() >= mesh_core::encryption::ENCRYPTION_VERSION
+    }
+
     fn zone_of(&self, node: Option<NodeId>) -> Option<&'a String> {
         self.store.node(node?)?.spec.labels.parsed().zone.as_ref()
     }
@@ -270,8 +275,9 @@ pub fn task_at(store: &Store, address: Ipv4Addr) -> Option<&Arc<Task>> {
 }
 
 fn node_at(store: &Store, address: Ipv4Addr) -> Option<&Arc<Node>> {
-    let has_address =
-        |node: &&Arc<Node>| [node.status.addr, node.status.data_path_addr].contains(&address.into());
+    let has_address = |node: &&Arc<Node>| {
+        [node.status.addr, node.status.data_path_addr, node.status.number()].contains(&address.into())
+    };
     let reports_address = |node: &&Arc<Node>| node.description.addresses.contains(&address);
     let nodes = store.nodes().filter(has_address).chain(store.nodes().filter(reports_address));
     nodes.min_by_key(|node| node.status.state.is_down_or_left())
