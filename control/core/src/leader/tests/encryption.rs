@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use super::*;
 use crate::assignment::PeerView;
 use crate::command::JoinNode;
+use crate::dispatch::{NodeDirectory, full};
 use crate::encryption::{Stage, is_assigned_number};
 use crate::engine_info::EngineInfo;
 use crate::label::ENCRYPTION;
@@ -53,7 +54,7 @@ fn behind_nat(number: u8) -> JoinNode {
 
 fn peer(cluster: &VirtualCluster, number: u128) -> PeerView {
     cluster.check_assignments();
-    cluster.store.assignments(node(1)).peers[&node(number)].clone()
+    full(&cluster.store, node(1), &NodeDirectory::of(&cluster.store)).peers[&node(number)].clone()
 }
 
 #[test]
