@@ -6,7 +6,7 @@ use aya_ebpf::bindings::{BPF_FIB_LOOKUP_SKIP_NEIGH, bpf_fib_lookup as FibLookup}
 use aya_ebpf::helpers::{bpf_fib_lookup, bpf_jiffies64, bpf_redirect, bpf_redirect_neigh};
 use mesh_abi::{Be32, cache::NextHop, map::NEXT_HOPS_LEN};
 
-use crate::maps::NEXT_HOPS;
+use crate::maps::{GENERATION, NEXT_HOPS};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, random};
 use crate::shared::{Shared, store};
@@ -28,6 +28,12 @@ pub fn cache_period() -> u32 {
     (unsafe { bpf_jiffies64() } >> 8) as u32
 }
 
+/// Returns a value that changes with the cache period, and when the daemon changes a map, as it does for a new uplink.
+#[inline(always)]
+fn stamp() -> u32 {
+    cache_period().wrapping_add(GENERATION.get(0).map_or(0, |generation| *generation))
+}
+
 /// Returns the next hop for packets from `source` to the destination `address`. If the route cache has no current
 /// entry, queries the kernel's routing table. Returns `None` if there is no route, or if the next hop's MAC address is
 /// not known yet.
@@ -35,7 +41,7 @@ pub fn cache_period() -> u32 {
 pub fn between(skb: Skb, source: Be32, address: Be32) -> Option<&'static Shared<NextHop>> {
     let hop = cache_slot(source, address)?;
     if !is_current(hop, source, address) {
-        store!(hop, address = address, source = source, since = cache_period(), ifindex = 0, used = 0);
+        store!(hop, address = address, source = source, since = stamp(), ifindex = 0, used = 0);
         resolve(skb, hop);
     }
     if hop.get().ifindex == 0 { None } else { Some(hop) }
@@ -56,7 +62,7 @@ fn cache_slot(source: Be32, address: Be32) -> Option<&'static Shared<NextHop>> {
 
 #[inline(always)]
 fn is_current(hop: &Shared<NextHop>, source: Be32, address: Be32) -> bool {
-    hop.get().address == address && hop.get().source == source && hop.get().since == cache_period()
+    hop.get().address == address && hop.get().source == source && hop.get().since == stamp()
 }
 
 /// Returns the index of the outgoing interface for packets from `source` to `address`, or 0 if there is no route.
