@@ -150,7 +150,11 @@ fn tunnel(mut data: &[u8]) -> bool {
     while let [_, _, high, low, ..] = *data
         && let Some((message, rest)) = data.split_at_checked(u16::from_be_bytes([high, low]).max(1).into())
     {
-        decoder.add(&mut message.to_vec(), |frame| frames.push(frame.to_vec()));
+        if let Some(control) = decoder.add(&mut message.to_vec(), |frame| frames.push(frame.to_vec())) {
+            let mut copy = Encoder::default().control(&control, 0).to_vec();
+            // The encoder pads a shorter message.
+            assert!(message.len() < 20 || Decoder::default().add(&mut copy, |_| ()) == Some(control));
+        }
         data = rest;
     }
     decoder.flush(|frame| frames.push(frame.to_vec()));
@@ -159,7 +163,6 @@ fn tunnel(mut data: &[u8]) -> bool {
         let (mut decoder, mut sent) = (Decoder::default(), 0);
         Encoder::default().split(frame, MTU_MIN, false, |message| {
             sent += message.len() + WIREGUARD_OVERHEAD;
-            // The server's send buffer has twice the size of the largest frame.
             assert!(message.len() < MTU_MIN.into() && sent <= 2 * frame.len().max(4096));
             decoder.add(&mut message.to_vec(), |copy| assert_eq!(copy.len(), frame.len()));
         });

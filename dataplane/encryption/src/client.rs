@@ -1,33 +1,32 @@
 //! Describes the encryption server to [`mesh_helper`], through which meshd starts, configures and stops it.
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::net::Ipv4Addr;
+use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
 
 use mesh_abi::encryption::ENCRYPTION_PORT;
 use mesh_helper::{Helper, Location, OWN_EXECUTABLE};
 
-use crate::protocol::{PROTOCOL, SUBCOMMAND, Settings};
+use crate::protocol::{PROTOCOL, SUBCOMMAND, Settings, Status};
 
 /// The settings with which an encryption server process is started.
 #[derive(Debug, Clone)]
 pub struct Launch(Location);
 
 impl Launch {
-    /// Describes a server that has the control socket `control` and listens on the data path address `address`.
-    pub fn new(control: PathBuf, address: Ipv4Addr) -> Self {
-        Self(Location { control, listen: (address, ENCRYPTION_PORT).into(), netns: None })
+    /// Describes a server that has the control socket `control` and listens on all addresses.
+    pub fn new(control: PathBuf) -> Self {
+        Self(Location { control, listen: (Ipv6Addr::UNSPECIFIED, ENCRYPTION_PORT).into(), netns: None })
     }
 }
 
 impl Helper for Launch {
     const NAME: &str = "encryption server";
     const PROTOCOL: u16 = PROTOCOL;
+    const STANDBY: Option<fn(Location) -> Self> = Some(Self);
 
     type Table = Settings;
-    /// The peers with which the server has a live session.
-    type Status = BTreeSet<Ipv4Addr>;
+    type Status = Status;
     type Request = (u64, Settings);
     type Reply = (u64, Self::Status);
 

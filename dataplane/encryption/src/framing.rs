@@ -8,11 +8,17 @@
 //! | 0 | A piece of any other frame (`pieces.rs`). Before cluster version 3, all frames are sent in pieces. |
 //! | 1 | Whole frames, each after its length (2 bytes) |
 //! | 2 | One segment of a large TCP frame (`segments.rs`) |
-//! | 3 | A probe, which is padded to the size that it tests |
-//! | 4 | The reply to a probe, with the size of the probe's outer IP packet (2 bytes) |
+//! | 3 | A [`Probe`], which is padded to the size that it tests |
+//! | 4 | The reply to a probe, with the same fields |
+//! | 5 | A node's number (4 bytes), and a datagram that the receiver should relay to that node |
+//! | 6 | A node's number, and a datagram that the sender has relayed from that node |
+//! | 7 | The number of a node whose addresses the sender requests from a relay |
+//! | 8 | A node's number, and an address (16 bytes, IPv4 is mapped) and port (2) at which the relay reaches it |
 
 mod pieces;
 mod segments;
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use self::pieces::Reassembler;
 use self::segments::Run;
@@ -34,6 +40,11 @@ pub const OVERHEAD: u16 = 104;
 
 const _: () = assert!(OVERHEAD as usize == OUTER + pieces::HEADER + FRAME_HEADER);
 
+/// Number of bytes that the session with a relay adds to a datagram.
+pub const RELAY_OVERHEAD: u16 = 40;
+
+const _: () = assert!(RELAY_OVERHEAD as usize == WIREGUARD_OVERHEAD + HEADER + 4);
+
 /// The size of an IP packet that every path must carry (RFC 791).
 pub const MTU_MIN: u16 = 576;
 
@@ -45,6 +56,10 @@ const FRAMES: u8 = 1;
 const SEGMENT: u8 = 2;
 const PROBE: u8 = 3;
 const REPLY: u8 = 4;
+const FORWARD: u8 = 5;
+const FORWARDED: u8 = 6;
+const LOCATE: u8 = 7;
+const LOCATED: u8 = 8;
 
 /// Encodes a length that is known to fit into 16 bits.
 fn length_bytes(length: usize) -> [u8; 2] {
@@ -109,22 +124,86 @@ impl Encoder {
         }
     }
 
-    /// Returns a probe whose outer IP packet has `size` bytes, or the smallest possible probe.
-    pub fn probe(&mut self, size: u16) -> &[u8] {
-        encode(&mut self.message, PROBE, &[&vec![0; usize::from(size).saturating_sub(OUTER + HEADER)]])
-    }
-
-    /// Returns the reply to a probe of `size` bytes.
-    pub fn reply(&mut self, size: u16) -> &[u8] {
-        encode(&mut self.message, REPLY, &[&size.to_be_bytes()])
+    /// Returns the message for `control`. A probe is padded to fill an IPv4 packet of `mtu` bytes.
+    pub fn control(&mut self, control: &Control, mtu: u16) -> &[u8] {
+        let buffer = &mut self.message;
+        match *control {
+            Control::Probe(probe) => {
+                let mut body = probe.encode();
+                body.resize(usize::from(mtu).saturating_sub(OUTER + HEADER).max(body.len()), 0);
+                encode(buffer, PROBE, &[&body])
+            }
+            Control::Reply(probe) => encode(buffer, REPLY, &[&probe.encode()]),
+            Control::Forward(node, datagram) => encode(buffer, FORWARD, &[&node.octets(), datagram]),
+            Control::Forwarded(node, datagram) => encode(buffer, FORWARDED, &[&node.octets(), datagram]),
+            Control::Locate(node) => encode(buffer, LOCATE, &[&node.octets()]),
+            Control::Located(node, address) => {
+                let ip = match address.ip() {
+                    IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+                    IpAddr::V6(ip) => ip,
+                };
+                encode(buffer, LOCATED, &[&node.octets(), &ip.octets(), &address.port().to_be_bytes()])
+            }
+        }
     }
 }
 
-/// A message that tests the path. The value is the size of the probe's outer IP packet, in bytes.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Probe {
-    Request(u16),
-    Reply(u16),
+/// The fields of a probe, in their order in the message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Probe {
+    /// The size of the outer IP packet that the probe tests, in bytes, or 0.
+    pub size: u16,
+    /// The sender's ID for the route that the probe tests.
+    pub route: u16,
+    /// The sender's clock, in microseconds. It wraps around.
+    pub sent: u32,
+    /// Whether the sender has stopped receiving packets from the receiver.
+    pub reports_silence: bool,
+}
+
+impl Probe {
+    fn encode(self) -> Vec<u8> {
+        let [size, route] = [self.size, self.route].map(u16::to_be_bytes);
+        [&size[..], &route, &self.sent.to_be_bytes(), &[self.reports_silence.into()]].concat()
+    }
+
+    fn decode(body: &[u8]) -> Option<Self> {
+        let [s0, s1, r0, r1, sent @ .., flags] = *body.first_chunk::<9>()?;
+        let [size, route] = [[s0, s1], [r0, r1]].map(u16::from_be_bytes);
+        Some(Self { size, route, sent: u32::from_be_bytes(sent), reports_silence: flags & 1 != 0 })
+    }
+}
+
+/// A message of the kinds 3 to 8, which carry no frames.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Control<'a> {
+    Probe(Probe),
+    Reply(Probe),
+    Forward(Ipv4Addr, &'a [u8]),
+    Forwarded(Ipv4Addr, &'a [u8]),
+    Locate(Ipv4Addr),
+    Located(Ipv4Addr, SocketAddr),
+}
+
+impl<'a> Control<'a> {
+    fn decode(kind: u8, body: &'a [u8]) -> Option<Self> {
+        let (node, rest) = body.split_first_chunk::<4>().map(|(node, rest)| (Ipv4Addr::from(*node), rest))?;
+        match kind {
+            PROBE => Probe::decode(body).map(Self::Probe),
+            REPLY => Probe::decode(body).map(Self::Reply),
+            FORWARD => Some(Self::Forward(node, rest)),
+            FORWARDED => Some(Self::Forwarded(node, rest)),
+            LOCATE => Some(Self::Locate(node)),
+            LOCATED => {
+                let [ip @ .., high, low] = *rest.first_chunk::<18>()?;
+                Some(Self::Located(
+                    node,
+                    (IpAddr::from(ip).to_canonical(), u16::from_be_bytes([high, low])).into(),
+                ))
+            }
+            _ => None,
+        }
+    }
 }
 
 /// The receiving side of the framing, for one peer.
@@ -135,8 +214,13 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Calls `deliver` with the frames that `message` completes, or returns a probe. Ignores a malformed message.
-    pub fn add(&mut self, message: &mut [u8], mut deliver: impl FnMut(&mut [u8])) -> Option<Probe> {
+    /// Calls `deliver` with the frames that `message` completes, or returns a control message. Ignores a malformed
+    /// message.
+    pub fn add<'a>(
+        &mut self,
+        message: &'a mut [u8],
+        mut deliver: impl FnMut(&mut [u8]),
+    ) -> Option<Control<'a>> {
         let (&mut [_, kind, ..], mut body) = message.split_first_chunk_mut::<HEADER>()?;
         if kind != SEGMENT {
             self.flush(&mut deliver);
@@ -152,9 +236,7 @@ impl Decoder {
                 }
             }
             SEGMENT => self.run.add(body, deliver)?,
-            PROBE => return Some(Probe::Request((OUTER + message.len()).try_into().ok()?)),
-            REPLY => return Some(Probe::Reply(u16::from_be_bytes(*body.first_chunk()?))),
-            _ => {}
+            _ => return Control::decode(kind, &message[HEADER..]),
         }
         None
     }

@@ -1,271 +1,194 @@
 //! `WireGuard` sessions with one peer node. Each combination of a local key and a peer key has its own session.
+//! Performs no I/O.
 
 use std::collections::VecDeque;
-use std::hash::{BuildHasher, RandomState};
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use boringtun::noise::errors::WireGuardError;
 use boringtun::noise::rate_limiter::RateLimiter;
-use boringtun::noise::{Tunn, TunnResult};
+use boringtun::noise::{Packet, Tunn, TunnResult};
 
-use crate::framing::{Decoder, Encoder, Probe, WIREGUARD_OVERHEAD};
+use crate::framing::{Control, Decoder, Encoder, WIREGUARD_OVERHEAD};
 use crate::keys::{PrivateKey, PublicKey};
-use crate::path::Path;
-use crate::protocol::PeerSettings;
-use crate::wire::Wire;
+use crate::outbox::{Hop, Outbox};
+use crate::path::{Path, framing_mtu};
 
-/// Interval between handshake attempts. Also the maximum time that a frame is queued while there is no session.
-const HANDSHAKE_RETRY: Duration = Duration::from_secs(1);
+/// Interval between handshake attempts. boringtun accepts responses to the last two attempts.
+const HANDSHAKE_RETRY: Duration = Duration::from_millis(700);
 
 /// Age at which a session is rekeyed if traffic has not already triggered a rekey. Sessions expire after 180 s.
 const REKEY_AFTER: Duration = Duration::from_secs(140);
 
-/// Interval between keepalives. A legacy peer counts as down after three intervals without a packet from it.
-const KEEPALIVE: Duration = Duration::from_secs(2);
-
-/// Maximum number of frames queued per peer while there is no session.
-const MAX_QUEUED_FRAMES: usize = 32;
-
-/// Rate limit for handshakes, per second. Above this rate, a peer that starts a handshake must prove its source address
-/// with a `WireGuard` cookie.
-const HANDSHAKE_RATE_LIMIT: u64 = 200;
-
-/// The type of a `WireGuard` cookie reply. Anyone who knows a public key can earn such a message.
-const COOKIE_REPLY: u8 = 3;
-
-/// One of this node's private keys, with its handshake rate limiter.
-pub struct LocalKey {
-    pub private: PrivateKey,
-    public: PublicKey,
-    pub limiter: Arc<RateLimiter>,
-}
-
-impl LocalKey {
-    pub fn new(private: PrivateKey) -> Self {
-        let public = private.public();
-        Self { private, public, limiter: Arc::new(RateLimiter::new(&public.0.into(), HANDSHAKE_RATE_LIMIT)) }
-    }
-}
+/// Maximum number of frames queued per peer while there is no session, and the maximum time that a frame is queued.
+const QUEUE: (usize, Duration) = (32, Duration::from_secs(1));
 
 /// `WireGuard` state for one combination of a local key and a peer key.
-struct Pair {
+pub struct Pair {
     /// Local public key and peer public key.
-    keys: (PublicKey, PublicKey),
+    pub keys: (PublicKey, PublicKey),
+    /// The upper 24 bits of the receiver index in the peer's datagrams.
+    pub index: u32,
     tunnel: Tunn,
     initiated: Option<Instant>,
 }
 
-/// Sessions, queued frames and reassembly state for one peer node.
+impl Pair {
+    pub fn new(own: &PrivateKey, theirs: PublicKey, index: u32) -> Self {
+        let keys = (own.public(), theirs);
+        // The router has already limited the rate of a handshake when it has identified the sender.
+        let unlimited = Arc::new(RateLimiter::new(&keys.0.0.into(), u64::MAX));
+        let tunnel = Tunn::new(own.secret(), theirs.0.into(), None, None, index, Some(unlimited));
+        Self { keys, index, tunnel, initiated: None }
+    }
+
+    /// Encrypts `message` into `outbox`. The pair must have a session.
+    fn seal(&mut self, message: &[u8], hop: Hop, outbox: &mut Outbox) {
+        let length = message.len() + WIREGUARD_OVERHEAD;
+        outbox.push_with(hop, length, |space| {
+            matches!(self.tunnel.encapsulate(message, space), TunnResult::WriteToNetwork(sealed) if sealed.len() == length)
+        });
+    }
+}
+
+/// Sessions, routes, queued frames and reassembly state for one peer node.
+#[derive(Default)]
 pub struct Peer {
-    address: Ipv4Addr,
-    is_legacy: bool,
-    path: Path,
-    /// `WireGuard` state for each combination of a local key and a peer key, newest first.
-    pairs: Vec<Pair>,
-    /// Number of `WireGuard` tunnels created for this peer so far. It is used to give each new tunnel a unique index.
-    last_tunnel_index: u32,
+    pub path: Path,
+    pub decoder: Decoder,
+    /// The key pairs, newest first.
+    pub pairs: Vec<Pair>,
+    /// The position in `pairs` of the newest pair with a session.
+    session: Option<usize>,
     encoder: Encoder,
     queued: VecDeque<(Instant, Vec<u8>)>,
-    pub decoder: Decoder,
-    last_keepalive: Option<Instant>,
-    last_received: Option<Instant>,
 }
 
 impl Peer {
-    /// Creates a peer without keys. Call [`Self::configure`] to add them.
-    pub fn new(address: Ipv4Addr) -> Self {
-        Self {
-            address,
-            is_legacy: true,
-            path: Path::default(),
-            pairs: Vec::new(),
-            last_tunnel_index: 0,
-            // Use `RandomState` as the source of randomness. In a static binary, the `rand` crate would open
-            // `/dev/urandom`, which does not exist in this process's empty chroot.
-            encoder: Encoder::new(RandomState::new().hash_one(address)),
-            queued: VecDeque::new(),
-            decoder: Decoder::default(),
-            last_keepalive: None,
-            last_received: None,
-        }
+    /// Creates a peer without keys. `random` is the argument of [`Encoder::new`].
+    pub fn new(random: u64) -> Self {
+        Self { encoder: Encoder::new(random), ..Self::default() }
     }
 
-    /// Updates the keys and the path MTU. A session is kept if both its local key and its peer key are still
-    /// configured.
-    pub fn configure(&mut self, own: &[LocalKey], settings: &PeerSettings) {
-        let mut before = std::mem::take(&mut self.pairs);
-        for (own, theirs) in own.iter().flat_map(|own| settings.keys.iter().map(move |theirs| (own, *theirs)))
-        {
-            let keys = (own.public, theirs);
-            let pair = before.extract_if(.., |pair| pair.keys == keys).next().unwrap_or_else(|| {
-                self.last_tunnel_index = self.last_tunnel_index.wrapping_add(1);
-                let limiter = Some(Arc::clone(&own.limiter));
-                let tunnel = Tunn::new(
-                    own.private.secret(),
-                    theirs.0.into(),
-                    None,
-                    None,
-                    self.last_tunnel_index,
-                    limiter,
-                );
-                Pair { keys, tunnel, initiated: None }
-            });
-            self.pairs.push(pair);
-        }
-        (self.path.limit, self.is_legacy) = (settings.mtu, settings.is_legacy);
+    fn find_session(&mut self) {
+        self.session = self.pairs.iter().position(|pair| pair.tunnel.time_since_last_handshake().is_some());
     }
 
-    /// Finds the newest combination of a local key and a peer key that has an established session. Returns its index in
-    /// `self.pairs`.
-    fn session(&self) -> Option<usize> {
-        self.pairs.iter().position(|pair| pair.tunnel.time_since_last_handshake().is_some())
-    }
-
-    /// Returns whether the peer replies to probes. A legacy peer only has to send keepalives.
-    pub fn is_up(&self, now: Instant) -> bool {
-        let is_heard = self.last_received.is_some_and(|at| now - at < KEEPALIVE * 3);
-        self.session().is_some() && if self.is_legacy { is_heard } else { self.path.is_up() }
-    }
-
-    /// Sends one round of probes, unless the peer would not understand them.
-    pub fn probe(&mut self, wire: &Wire, buffer: &mut [u8]) {
-        if !self.is_legacy {
-            for size in self.path.round() {
-                self.send_message(wire, buffer, |encoder| Some(encoder.probe(size)));
-            }
-        }
-    }
-
-    /// Sends the message that `encode` returns, if there is a session. Returns the message's length.
-    fn send_message(
-        &mut self,
-        wire: &Wire,
-        buffer: &mut [u8],
-        encode: impl FnOnce(&mut Encoder) -> Option<&[u8]>,
-    ) -> Option<usize> {
-        let (session, message) = (self.session(), encode(&mut self.encoder)?);
-        if let TunnResult::WriteToNetwork(datagram) = self.pairs[session?].tunnel.encapsulate(message, buffer)
-        {
-            wire.send(self.address, datagram);
-        }
-        Some(message.len())
-    }
-
-    /// Runs the `WireGuard` timers, sends keepalives and drops queued frames that have expired.
+    /// Runs the `WireGuard` timers and drops queued frames that have expired. Call this after changing `pairs`.
     ///
-    /// Starts a handshake when the current session is due for rekeying. Each key pair (a local key and a peer key) has
-    /// its own session. A handshake is also started for each key pair that is newer than the pair in use and has no
-    /// session yet.
-    pub fn tick(&mut self, wire: &Wire, now: Instant) {
-        let (in_use, mut buffer) = (self.session().unwrap_or(usize::MAX), [0; 256]);
-        for (index, Pair { tunnel, initiated, .. }) in self.pairs.iter_mut().enumerate() {
-            if let TunnResult::WriteToNetwork(message) = tunnel.update_timers(&mut buffer) {
-                wire.send(self.address, message);
-            }
+    /// Starts a handshake on all routes if the session is old or the peer is quiet, and for each key pair that is newer
+    /// than the pair in use.
+    pub fn run_timers(&mut self, outbox: &mut Outbox, now: Instant) {
+        let (mut buffer, mut is_superseded) = ([0; 256], false);
+        for Pair { tunnel, initiated, .. } in &mut self.pairs {
+            let mut broadcast = |result: TunnResult| {
+                if let TunnResult::WriteToNetwork(datagram) = result {
+                    self.path.hops().for_each(|hop| outbox.push(hop, datagram));
+                }
+            };
+            broadcast(tunnel.update_timers(&mut buffer));
+            let age = tunnel.time_since_last_handshake();
             let is_wanted =
-                index <= in_use && tunnel.time_since_last_handshake().is_none_or(|age| age > REKEY_AFTER);
-            if is_wanted
-                && initiated.is_none_or(|at| now - at >= HANDSHAKE_RETRY)
-                && let TunnResult::WriteToNetwork(message) =
-                    tunnel.format_handshake_initiation(&mut buffer, true)
-            {
-                wire.send(self.address, message);
+                self.path.is_quiet() || (!is_superseded && age.is_none_or(|age| age > REKEY_AFTER));
+            if is_wanted && initiated.is_none_or(|at| now - at >= HANDSHAKE_RETRY) {
+                broadcast(tunnel.format_handshake_initiation(&mut buffer, true));
                 *initiated = Some(now);
             }
+            is_superseded |= age.is_some();
         }
-        if self.last_keepalive.is_none_or(|at| now - at >= KEEPALIVE)
-            && let Some(pair) = self.pairs.get_mut(in_use)
-            && let TunnResult::WriteToNetwork(message) = pair.tunnel.encapsulate(&[], &mut buffer)
-        {
-            wire.send(self.address, message);
-            self.last_keepalive = Some(now);
-        }
-        self.queued.retain(|(since, _)| now - *since < HANDSHAKE_RETRY);
+        self.find_session();
+        self.queued.retain(|(since, _)| now - *since < QUEUE.1);
     }
 
-    /// Sends a frame, or queues it if there is no session. A small frame waits for [`Self::send_packed`]. `buffer` must
-    /// hold twice the maximum frame size.
-    pub fn send(&mut self, frame: &[u8], wire: &Wire, buffer: &mut [u8], now: Instant) {
-        let Some(index) = self.session() else {
-            self.queued.extend((self.queued.len() < MAX_QUEUED_FRAMES).then(|| (now, frame.to_vec())));
+    /// Sends one round of probes, or a keepalive if the peer would not understand them.
+    pub fn probe(&mut self, outbox: &mut Outbox, clock: u32) {
+        let probes = self.path.round(clock);
+        let Some(pair) = self.session.map(|index| &mut self.pairs[index]) else { return };
+        for (hop, probe) in probes {
+            let message = self.encoder.control(&Control::Probe(probe), framing_mtu(hop.route(), probe.size));
+            pair.seal(message, hop, outbox);
+        }
+        if let Some((hop, _)) = self.path.current().filter(|_| self.path.is_legacy) {
+            pair.seal(&[], hop, outbox);
+        }
+    }
+
+    /// Sends `control` on the route `hop`, if there is a session.
+    pub fn send_control(&mut self, control: &Control, hop: Hop, outbox: &mut Outbox) {
+        if let Some(index) = self.session {
+            self.pairs[index].seal(self.encoder.control(control, 0), hop, outbox);
+        }
+    }
+
+    /// Sends a frame, or queues it if there is no session. A small frame waits for [`Self::send_packed`].
+    pub fn send(&mut self, frame: &[u8], outbox: &mut Outbox, now: Instant) {
+        let Some((index, (hop, mtu))) = self.session.zip(self.path.current()) else {
+            self.queued.extend((self.queued.len() < QUEUE.0).then(|| (now, frame.to_vec())));
             return;
         };
-        let mtu = self.path.mtu();
-        while !self.is_legacy {
+        while !self.path.is_legacy {
             if self.encoder.pack(frame, mtu) {
                 return;
             }
-            if !self.send_packed(wire, buffer) {
+            if self.send_packed(outbox).is_none() {
                 break;
             }
         }
-        let (mut filled, mut segment_size) = (0, 0);
-        self.encoder.split(frame, mtu, self.is_legacy, |message| {
-            segment_size = segment_size.max(message.len() + WIREGUARD_OVERHEAD);
-            if let TunnResult::WriteToNetwork(encrypted) =
-                self.pairs[index].tunnel.encapsulate(message, &mut buffer[filled..])
-            {
-                filled += encrypted.len();
-            }
-        });
-        wire.send_many(self.address, &buffer[..filled], segment_size);
-        self.path.sent(segment_size);
+        self.encoder
+            .split(frame, mtu, self.path.is_legacy, |message| self.pairs[index].seal(message, hop, outbox));
+        self.path.sent(frame.len());
     }
 
-    /// Sends the small frames that [`Self::send`] has collected. Returns whether there were any.
-    pub fn send_packed(&mut self, wire: &Wire, buffer: &mut [u8]) -> bool {
-        self.send_message(wire, buffer, Encoder::take_packed)
-            .inspect(|length| self.path.sent(*length))
-            .is_some()
+    /// Sends the small frames that [`Self::send`] has collected. Returns `None` if nothing was sent.
+    pub fn send_packed(&mut self, outbox: &mut Outbox) -> Option<()> {
+        let message = self.encoder.take_packed()?;
+        self.pairs[self.session?].seal(message, self.path.current()?.0, outbox);
+        self.path.sent(message.len());
+        Some(())
     }
 
-    /// Sends the queued frames if a session exists.
-    pub fn send_queued(&mut self, wire: &Wire, buffer: &mut [u8]) {
-        if !self.queued.is_empty() && self.session().is_some() {
-            for (since, frame) in std::mem::take(&mut self.queued) {
-                self.send(&frame, wire, buffer, since);
-            }
-            self.send_packed(wire, buffer);
-        }
-    }
-
-    /// Decrypts a datagram from this peer, and calls `deliver` with each frame that the datagram completes.
-    ///
-    /// The method tries each combination of a local key and a peer key in turn. Decryption succeeds only with the
-    /// combination that the datagram was encrypted for.
-    pub fn receive(
+    /// Processes a datagram for the pair with this `index`, and returns the message that it has decrypted to `buffer`.
+    pub fn receive<'a>(
         &mut self,
+        (index, hop): (u32, Hop),
         datagram: &[u8],
-        wire: &Wire,
-        buffer: &mut [u8],
-        now: Instant,
-        mut deliver: impl FnMut(&mut [u8]),
-    ) {
-        let (mut probe, lacked_session) = (None, !self.path.is_up() && self.session().is_none());
-        for pair in &mut self.pairs {
-            let mut is_cookie = datagram.first() == Some(&COOKIE_REPLY);
-            match pair.tunnel.decapsulate(Some(self.address.into()), datagram, buffer) {
-                TunnResult::Err(_) => continue,
-                TunnResult::WriteToTunnelV4(message, _) => probe = self.decoder.add(message, &mut deliver),
-                TunnResult::WriteToNetwork(response) => {
-                    is_cookie = response.first() == Some(&COOKIE_REPLY);
-                    wire.send(self.address, response);
-                }
-                TunnResult::Done | TunnResult::WriteToTunnelV6(..) => {}
+        buffer: &'a mut [u8],
+        outbox: &mut Outbox,
+        clock: u32,
+    ) -> Option<&'a mut [u8]> {
+        let position = self.pairs.iter().position(|pair| pair.index == index)?;
+        let result = self.pairs[position].tunnel.decapsulate(None, datagram, buffer);
+        let message = match (Tunn::parse_incoming_packet(datagram).ok()?, result) {
+            (Packet::PacketData(_), TunnResult::WriteToTunnelV4(message, _)) => Some(message),
+            (Packet::PacketData(_), TunnResult::Done) => None,
+            (Packet::HandshakeResponse(_), TunnResult::WriteToNetwork(keepalive)) => {
+                outbox.push(hop, keepalive);
+                None
             }
-            if !is_cookie {
-                self.last_received = Some(now);
+            // An initiation can be a replay, so it only suggests a route, which may not work in both directions.
+            (Packet::HandshakeInit(_), TunnResult::WriteToNetwork(response)) => {
+                self.path.learn(hop);
+                outbox.push(hop, response);
+                self.path
+                    .hops()
+                    .filter(|it| it.route() != hop.route())
+                    .for_each(|it| outbox.push(it, response));
+                return None;
             }
-            break;
+            // If the peer's clock has stepped back, only this node can start the handshake.
+            (Packet::HandshakeInit(_), TunnResult::Err(WireGuardError::WrongTai64nTimestamp)) => {
+                self.path.learn(hop);
+                return None;
+            }
+            _ => return None,
+        };
+        self.path.heard(hop);
+        if self.session.is_none_or(|in_use| position < in_use) && self.session.replace(position).is_none() {
+            self.probe(outbox, clock);
+            for (since, frame) in std::mem::take(&mut self.queued) {
+                self.send(&frame, outbox, since);
+            }
         }
-        match probe {
-            Some(Probe::Request(size)) => {
-                _ = self.send_message(wire, buffer, |encoder| Some(encoder.reply(size)));
-            }
-            Some(Probe::Reply(size)) => self.path.replied(size),
-            None if lacked_session && self.session().is_some() => self.probe(wire, buffer),
-            None => {}
-        }
+        message
     }
 }

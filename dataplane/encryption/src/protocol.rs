@@ -1,7 +1,8 @@
 //! The settings that meshd sends to the encryption server. [`mesh_helper::protocol`] defines the framing.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use minicbor::{Decode, Encode};
 
@@ -11,7 +12,7 @@ use crate::keys::{PrivateKey, PublicKey};
 pub const SUBCOMMAND: &str = "encryption-server";
 
 /// Version of the control protocol. Increment it when [`Settings`] or the reply changes.
-pub const PROTOCOL: u16 = 2;
+pub const PROTOCOL: u16 = 3;
 
 /// Keys and peers of the encryption server.
 ///
@@ -23,9 +24,18 @@ pub struct Settings {
     /// Private keys of this node, newest first.
     #[n(0)]
     pub keys: Vec<PrivateKey>,
-    /// Nodes that share an encrypted network with this node, keyed by data path address.
+    /// The nodes to keep a tunnel to, by number.
     #[n(1)]
     pub peers: BTreeMap<Ipv4Addr, PeerSettings>,
+    /// The peers that may relay this node's datagrams and report the addresses of other peers.
+    #[n(2)]
+    pub relays: Vec<Ipv4Addr>,
+    /// Whether this node relays datagrams between its peers.
+    #[n(3)]
+    pub is_relay: bool,
+    /// The address from which to contact the peers, or `None` to let the kernel select it.
+    #[n(4)]
+    pub source: Option<IpAddr>,
 }
 
 /// Settings for one peer node.
@@ -34,10 +44,63 @@ pub struct PeerSettings {
     /// Public keys of the peer, newest first. If this is empty, nothing is sent to the peer.
     #[n(0)]
     pub keys: Vec<PublicKey>,
-    /// Path MTU to the peer, in bytes.
+    /// Upper limit of the path MTU to the peer, in bytes.
     #[n(1)]
     pub mtu: u16,
     /// Whether the peer may predate cluster version 3, and so understand only frames that are sent in pieces.
     #[n(2)]
     pub is_legacy: bool,
+    /// The addresses at which the peer may be reachable.
+    #[n(3)]
+    pub candidates: Vec<IpAddr>,
+}
+
+/// The state of the tunnel to each peer, by number.
+pub type Status = BTreeMap<Ipv4Addr, PeerStatus>;
+
+/// The state of the tunnel to one peer. The measurements are `None` unless the tunnel is up.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PeerStatus {
+    #[n(0)]
+    pub liveness: Liveness,
+    #[n(1)]
+    pub route: Option<Route>,
+    #[n(2)]
+    pub round_trip: Option<Duration>,
+    /// The size of the largest outer IP packet that has recently arrived, in bytes.
+    #[n(3)]
+    pub mtu: Option<u16>,
+}
+
+impl PeerStatus {
+    pub fn is_up(&self) -> bool {
+        self.liveness == Liveness::Up
+    }
+}
+
+/// The result of the probes through a tunnel.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Liveness {
+    /// The peer has not replied since this server started.
+    #[default]
+    #[n(0)]
+    Unknown,
+    /// Packets arrive in both directions.
+    #[n(1)]
+    Up,
+    /// The tunnel has stopped working in at least one direction.
+    #[n(2)]
+    Lost,
+}
+
+/// The destination of the datagrams for a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub enum Route {
+    /// The address of the peer, or of its NAT.
+    #[n(0)]
+    Direct(#[n(0)] SocketAddr),
+    /// The number of the manager that forwards the datagrams.
+    #[n(1)]
+    Relayed(#[n(0)] Ipv4Addr),
 }

@@ -2,11 +2,11 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::net::IpAddr;
 use std::process::ExitCode;
 use std::sync::{Arc, Once};
 use std::{io, slice, thread};
 
+use mesh_abi::encryption::ENCRYPTION_PORT;
 use mesh_helper::protocol::Channel;
 use mesh_helper::server::{Descriptors, Drain, Progress, Sandbox, Service};
 use mesh_helper::{Error, Location};
@@ -23,15 +23,12 @@ pub fn main(
     arguments: impl IntoIterator<Item = OsString>,
     open_device: fn() -> io::Result<File>,
 ) -> ExitCode {
-    let listen = |Location { listen, netns, .. }: &Location| {
-        let wire = match (listen.ip(), netns) {
-            (IpAddr::V4(address), None) => Wire::bind(address),
-            _ => Err(io::ErrorKind::Unsupported.into()),
-        };
-        let wire = wire.map_err(Error::io(format!("listen on {listen}/udp")))?;
+    let failed = || Error::io(format!("listen on port {ENCRYPTION_PORT}/udp"));
+    let listen = |_: &Location| {
+        let wire = Wire::bind().map_err(failed())?;
         Ok([open_device().map_err(Error::io("open the TAP device"))?.into(), wire.0.into()])
     };
-    mesh_helper::server::main::<Server, ()>(arguments, listen, Ok)
+    mesh_helper::server::main::<Server, ()>(arguments, listen, |()| Wire::bind_second().map_err(failed()))
 }
 
 struct Server {
@@ -45,12 +42,12 @@ impl Service for Server {
     const THREADS: usize = 1;
 
     type Helper = Launch;
-    type Resources = ();
+    type Resources = (Wire, u32);
     type Session = ();
 
-    fn start([device, socket]: Descriptors, (): (), _: &Drain) -> io::Result<Self> {
+    fn start([device, socket]: Descriptors, second: Self::Resources, _: &Drain) -> io::Result<Self> {
         Ok(Self {
-            tunnels: Arc::new(Tunnels::new(device.into(), Wire(socket.into()))),
+            tunnels: Arc::new(Tunnels::new(device.into(), Wire(socket.into()), second)),
             forwarding: Once::new(),
         })
     }

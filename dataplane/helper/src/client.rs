@@ -1,6 +1,7 @@
 //! meshd's half of a helper process.
 
 mod launch;
+pub(crate) mod standby;
 mod supervisor;
 
 use std::io::ErrorKind;
@@ -114,6 +115,7 @@ impl<H: Helper> Connection<H> {
 /// Stops the helper at `control`, even if it hangs or belongs to another release, and removes its socket, lock and log
 /// files. Succeeds if no helper is running. Use [`Supervisor::stop`] if the helper is supervised.
 pub async fn stop(control: &Path) -> Result<(), Error> {
+    standby::dismiss(control).await?;
     match Channel::connect(control).await {
         Ok((channel, process)) => {
             channel.request_exit(&process).await?;

@@ -16,6 +16,7 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 pub use error::Error;
 use protocol::{Identity, Message};
@@ -23,12 +24,20 @@ use protocol::{Identity, Message};
 /// Path of the running executable.
 pub const OWN_EXECUTABLE: &str = "/proc/self/exe";
 
+/// Maximum size of a file that a helper writes, in bytes. The files are in `/run`, which meshd needs too.
+const FILE_SIZE_MAX: u64 = 16 << 20;
+/// Maximum time to wait for pending work at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The settings and the control protocol of a helper process.
-pub trait Helper: Send + Sync + 'static {
+pub trait Helper: Sized + Send + Sync + 'static {
     /// The name of the helper in log lines, such as `DNS server`.
     const NAME: &str;
     /// The version of the requests and replies. It starts at 1 and must increase whenever their encoding changes.
     const PROTOCOL: u16;
+    /// The constructor of a helper that a standby process must restart while meshd is down. Such a helper has no
+    /// settings besides its location.
+    const STANDBY: Option<fn(Location) -> Self> = None;
 
     /// The configuration that the helper serves from.
     type Table: Send + Sync;

@@ -11,9 +11,8 @@ use tokio::io::unix::AsyncFd;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::Error;
 use crate::protocol::{REPLY_TIMEOUT, within};
-use crate::server::DRAIN_TIMEOUT;
+use crate::{DRAIN_TIMEOUT, Error};
 
 /// Time after which a helper that should have drained and exited is killed.
 const EXIT_TIMEOUT: Duration = DRAIN_TIMEOUT.saturating_add(Duration::from_secs(1));

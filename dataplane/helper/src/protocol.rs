@@ -6,7 +6,11 @@
 //! Protocol [`LIFECYCLE`] stays compatible, so any two releases can perform the handshake, hand over the sockets and
 //! request an exit. All other messages use [`crate::Helper::PROTOCOL`].
 
+use std::fs::{self, Permissions};
+use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
@@ -180,6 +184,17 @@ impl Channel {
             _ => helper.kill().await,
         }
     }
+}
+
+/// Binds a root-only socket at a temporary path, and then atomically replaces any socket at `path`.
+pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
+    let new = path.with_added_extension("new");
+    let _usually_missing = fs::remove_file(&new);
+    let listener = UnixListener::bind(&new)?;
+    listener.set_nonblocking(true)?;
+    fs::set_permissions(&new, Permissions::from_mode(0o600))?;
+    fs::rename(&new, path)?;
+    Ok(listener)
 }
 
 /// Runs `work` with a timeout. The timeout is counted in steps of one second, so that a pause of the whole machine does

@@ -13,7 +13,6 @@ use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
 
 use clap::Parser;
 use control::Control;
@@ -28,12 +27,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 
 use crate::protocol::{Channel, READY};
-use crate::{Error, Helper, Location};
-
-/// Maximum size of a file that a helper writes, in bytes. The files are in `/run`, which meshd needs too.
-pub(crate) const FILE_SIZE_MAX: u64 = 16 << 20;
-/// Maximum time to wait for pending work at shutdown.
-pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::{DRAIN_TIMEOUT, Error, Helper, Location};
 
 /// The sockets or devices that a helper hands to its successor.
 pub type Descriptors = [OwnedFd; fd_passing::COUNT];
@@ -83,6 +77,9 @@ pub trait Service: Sized + Send + Sync + 'static {
 struct CommandLine<A: clap::Args> {
     #[command(flatten)]
     location: Location,
+    /// Supervise the helper after meshd has exited, instead of serving
+    #[arg(long)]
+    standby: bool,
     #[command(flatten)]
     own: A,
 }
@@ -97,14 +94,19 @@ pub fn main<S: Service, A: clap::Args>(
     listen: impl FnOnce(&Location) -> Result<Descriptors, Error>,
     open: impl FnOnce(A) -> Result<S::Resources, Error>,
 ) -> ExitCode {
-    let CommandLine { location, own } = match CommandLine::try_parse_from(arguments) {
+    let CommandLine { location, standby, own } = match CommandLine::try_parse_from(arguments) {
         Ok(line) => line,
         Err(error) => {
             drop(error.print());
             return ExitCode::from(64);
         }
     };
-    let Err(error) = run::<S>(&location, listen, || open(own)) else { return ExitCode::SUCCESS };
+    let ended = if standby {
+        crate::client::standby::run::<S::Helper>(location)
+    } else {
+        run::<S>(&location, listen, || open(own))
+    };
+    let Err(error) = ended else { return ExitCode::SUCCESS };
     tracing::error!(%error, "cannot start the {}", S::Helper::NAME);
     report(&error.to_string());
     ExitCode::FAILURE

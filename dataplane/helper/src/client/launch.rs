@@ -10,8 +10,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
 use crate::protocol::{Channel, READY, within};
-use crate::server::FILE_SIZE_MAX;
-use crate::{Error, Helper, Location, log_file};
+use crate::{Error, FILE_SIZE_MAX, Helper, Location, log_file};
 
 /// Maximum time to wait for a new helper to report that it is ready.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -49,7 +48,7 @@ pub async fn spawn<H: Helper>(helper: &H) -> Result<u32, Error> {
     Ok(pid)
 }
 
-fn command(helper: &impl Helper) -> Result<Command, Error> {
+pub(super) fn command(helper: &impl Helper) -> Result<Command, Error> {
     let (Location { control, listen, netns }, (executable, arguments)) =
         (helper.location(), helper.command_line());
     let mut command = Command::new(executable);

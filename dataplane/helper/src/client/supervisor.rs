@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::Connection;
 use super::launch::open_log;
+use super::standby::Standby;
 use crate::{Error, Helper, log_file};
 
 /// Interval at which the watchdog checks a running helper.
@@ -63,23 +64,27 @@ struct State<H: Helper> {
 
 impl<H: Helper> State<H> {
     async fn run(mut self, mut orders: mpsc::Receiver<Order<H>>) {
-        let mut desired = None;
+        let (mut desired, mut standby) = (None, Standby::default());
         loop {
             tokio::select! {
                 order = orders.recv() => match order {
                     Some(Order::Publish(helper, table, responder)) => {
+                        // The standby goes first, so that it never restores an older table.
+                        standby.update(&helper, &table).await;
                         drop(responder.send(self.publish(&helper, &table).await));
                         desired = Some((helper, table));
                     }
                     Some(Order::Stop(control, responder)) => {
                         desired = None;
                         let stopped = super::stop(&control).await;
+                        standby = Standby::default();
                         drop(responder.send(stopped.and(self.kill().await)));
                     }
                     None => return,
                 },
                 () = self.check_due(), if desired.is_some() => if let Some((helper, table)) = &desired {
                     self.check(helper, table).await;
+                    standby.update(helper, table).await;
                 },
             }
         }

@@ -9,7 +9,7 @@ use nix::unistd::{Gid, Uid, chdir, chroot, geteuid, setgid, setgroups, setuid};
 use rustix::io::Errno;
 use rustix::thread::{CapabilitySet, CapabilitySets, remove_capability_from_bounding_set, set_capabilities};
 
-use super::FILE_SIZE_MAX;
+use crate::FILE_SIZE_MAX;
 
 /// The rights and limits of a confined helper.
 #[derive(Debug)]

@@ -1,14 +1,12 @@
 //! Replaces a running helper. Packets that arrive in the meantime wait in the sockets that both processes share.
 
-use std::fs::{self, File, Permissions};
-use std::io;
-use std::os::unix::fs::PermissionsExt as _;
+use std::fs::File;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
 use super::{Descriptors, fd_passing};
 use crate::process::Process;
-use crate::protocol::{Channel, Identity, LIFECYCLE, Lifecycle, LifecycleReply, REPLY_TIMEOUT, within};
+use crate::protocol::{Channel, Identity, LIFECYCLE, Lifecycle, LifecycleReply, REPLY_TIMEOUT, bind, within};
 use crate::{Error, Location, OWN_EXECUTABLE, lock_file};
 
 /// Waits for the lock that lets only one process start at a time. Closing the file releases the lock.
@@ -75,15 +73,4 @@ async fn hand_over(channel: &mut Channel, own: &Identity) -> Result<Option<Descr
     };
     let received = within(REPLY_TIMEOUT, fd_passing::receive(&channel.stream)).await?;
     Ok(received.map_err(Error::io("receive the sockets"))?.filter(|_| own.listens_like(&other)))
-}
-
-/// Binds the control socket at a temporary path, and then atomically replaces any socket at `path`.
-fn bind(path: &Path) -> io::Result<UnixListener> {
-    let new = path.with_added_extension("new");
-    let _usually_missing = fs::remove_file(&new);
-    let listener = UnixListener::bind(&new)?;
-    listener.set_nonblocking(true)?;
-    fs::set_permissions(&new, Permissions::from_mode(0o600))?;
-    fs::rename(&new, path)?;
-    Ok(listener)
 }
