@@ -247,7 +247,7 @@ impl Dataplane {
     }
 
     /// Immediately checks the network path to each peer node for MTU and checksum problems. Skips the check and returns
-    /// `None` if no state has been applied, or if the node has IPsec policies.
+    /// `None` if no state has been applied, or if the node has IPsec policies or refuses plaintext.
     pub async fn check_paths(&self) -> Option<PathStatuses> {
         // Run the check in its own task, so that it completes even if the caller is cancelled. The check can
         // temporarily change the NIC's checksum offload and must not be interrupted before it restores the setting.

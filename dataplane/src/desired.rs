@@ -43,8 +43,7 @@ pub const VXLAN_OVERHEAD: u16 = 50;
 pub struct DesiredState {
     /// Settings of this node.
     pub node: LocalNode,
-    /// Underlay IP addresses that the other nodes use for VXLAN traffic. VXLAN packets from any other source are
-    /// dropped.
+    /// The numbers of the other nodes ([`LocalNode::number`]). VXLAN packets from any other source are dropped.
     pub peers: BTreeSet<IpAddr>,
     /// The `peers` whose address the managers could not verify. Such an address may belong to an outside client, so it
     /// does not count as a node's until it has echoed a probe.
@@ -139,6 +138,33 @@ pub struct LocalNode {
     /// Whether egress from tasks to the cloud metadata address is rejected.
     #[serde(default)]
     pub block_metadata: bool,
+    /// The number that the managers have assigned to a node that only the encrypted tunnel can reach. If
+    /// `data_path_addr` has the same value, the node has no IPv4 address and the dataplane adds the number to `lo`.
+    #[serde(default)]
+    pub assigned_number: Option<IpAddr>,
+    #[serde(default)]
+    pub encryption: Encryption,
+}
+
+impl LocalNode {
+    /// Returns the value by which other nodes and the eBPF programs identify this node.
+    pub fn number(&self) -> IpAddr {
+        self.assigned_number.unwrap_or(self.data_path_addr)
+    }
+}
+
+/// The extent to which a node encrypts its traffic with other nodes. Each level includes the previous level.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Encryption {
+    /// The node has no TAP device for encryption ([`crate::open_encryption_device`]).
+    #[default]
+    Unused,
+    /// The node accepts encrypted packets, and encrypts the traffic of [`Endpoint::encrypted`] endpoints.
+    Selective,
+    /// The node encrypts everything that it sends.
+    Sent,
+    /// The node drops VXLAN packets.
+    Required,
 }
 
 /// Route that a reply from a published port takes to the client.
@@ -171,10 +197,6 @@ pub struct Network {
     /// other by address.
     #[serde(default)]
     pub ingress: bool,
-    /// Whether traffic between nodes must be encrypted. If so, the traffic is passed to the encryption server through
-    /// the TAP device of [`crate::open_encryption_device`]. It is dropped rather than sent unencrypted.
-    #[serde(default)]
-    pub encrypted: bool,
 }
 
 /// A task's attachment to one network.
@@ -197,6 +219,9 @@ pub struct Endpoint {
     /// Name of the task, shown in flow listings.
     #[serde(default)]
     pub task: String,
+    /// Whether the endpoint's traffic between nodes is dropped rather than sent or accepted in plaintext.
+    #[serde(default)]
+    pub encrypted: bool,
 }
 
 impl Endpoint {
@@ -211,7 +236,7 @@ impl Endpoint {
 pub enum Location {
     /// On this node. The dataplane creates and configures the endpoint's veth pair.
     Local(LocalEndpoint),
-    /// The endpoint runs on another node, which receives VXLAN traffic at this address.
+    /// The endpoint runs on the node with this number.
     Remote(IpAddr),
 }
 

@@ -42,7 +42,7 @@ mod error;
 mod flow;
 mod held_ports;
 mod host;
-mod interface_names;
+pub mod interface_names;
 mod map_usage;
 mod mtu;
 pub mod netlink;

@@ -21,7 +21,7 @@ use self::check::Checker;
 pub use self::check::{PathFault, PathStatus};
 use crate::bpf::sys;
 use crate::bpf::xdp::XdpMode;
-use crate::desired::VXLAN_OVERHEAD;
+use crate::desired::{DesiredState, Encryption, VXLAN_OVERHEAD};
 use crate::mtu::overlay_mtu;
 use crate::netns::Netns;
 use crate::reconciler::{Applied, Reconciler};
@@ -84,9 +84,16 @@ impl Paths {
         }
     }
 
+    /// Returns the most recently applied desired state, unless the node does not use VXLAN.
+    fn state(&self) -> Option<Arc<DesiredState>> {
+        let state = self.applied.borrow().state.clone()?;
+        (state.node.encryption != Encryption::Required && state.node.assigned_number.is_none())
+            .then_some(state)
+    }
+
     /// Returns the IPv4 addresses of the peer nodes in the most recently applied desired state.
     pub fn peers(&self) -> Vec<Ipv4Addr> {
-        let state = self.applied.borrow().state.clone();
+        let state = self.state();
         let v4 = |peer: &IpAddr| if let IpAddr::V4(peer) = peer { Some(*peer) } else { None };
         state.iter().flat_map(|state| &state.peers).filter_map(v4).collect()
     }
@@ -117,10 +124,11 @@ impl Paths {
     }
 
     /// Checks the network paths to `peers` now, and uses the results to adjust the tunnel MTUs and NIC settings.
-    /// Returns `None` without checking if the dataplane has not been configured yet, or if the node has IPsec policies.
+    /// Returns `None` without checking if the dataplane has not been configured yet, or if the node has IPsec policies
+    /// or refuses plaintext.
     pub async fn check(&self, peers: Vec<Ipv4Addr>) -> Option<PathStatuses> {
         let (name, uplink) = self.reconciler.upgrade()?.lock().await.tunnel_uplink.clone()?;
-        let node = self.applied.borrow().state.as_ref()?.node.clone();
+        let node = self.state()?.node.clone();
         let checker = Checker {
             netns: &self.netns,
             address: node.data_path_addr,

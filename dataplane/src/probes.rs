@@ -102,7 +102,8 @@ struct Peer {
 
 impl Prober {
     fn round(&mut self, state: &DesiredState) -> Result<(), DataplaneError> {
-        if state.probed.is_empty() && state.unproven_peers.is_empty() && self.peers.is_empty() {
+        let is_idle = state.probed.is_empty() && state.unproven_peers.is_empty() && self.peers.is_empty();
+        if is_idle || state.node.assigned_number.is_some() {
             return Ok(());
         }
         self.read_replies(state)?;

@@ -21,7 +21,7 @@ use crate::bpf::names::NameMaps;
 use crate::bpf::pins::Pins;
 use crate::bpf::programs::Programs;
 use crate::bpf::xdp::{XdpMode, XdpStatus};
-use crate::desired::{DesiredState, EndpointId};
+use crate::desired::{DesiredState, Encryption, EndpointId};
 use crate::devices::{DeviceError, Devices, set_host_sysctls};
 use crate::error::{ApplyErrors, DataplaneError};
 use crate::held_ports::HeldPorts;
@@ -439,6 +439,7 @@ impl Reconciler {
         }
         errors
             .extend(self.devices.netlink().restrict_port_to_root(None).await.err().map(DataplaneError::from));
+        errors.extend(host_interfaces::set_own_number(self.devices.netlink(), None).await.err());
         errors.extend(self.reserved_ports.clear());
         errors.extend(self.held_ports.set(&[]).err().map(DataplaneError::from));
         errors.extend(self.pins.remove_all().into_iter().map(DataplaneError::from));
@@ -484,16 +485,16 @@ fn skip_endpoint(devices: &mut DeviceState, id: EndpointId) {
 }
 
 /// Handles a failure to create the TAP device that carries encrypted traffic. Updates `devices` so that no eBPF program
-/// is attached to the TAP device. Returns one error for each endpoint in an encrypted network.
+/// is attached to the TAP device. Returns one error for each local endpoint that needs encryption.
 fn without_encryption(
     state: &DesiredState,
     devices: &mut DeviceState,
     error: &DataplaneError,
 ) -> Vec<DataplaneError> {
     devices.attached.retain(|at| at.interface != interface_names::ENCRYPTION);
-    let network = |id| state.networks.get(&state.endpoints.get(id)?.vni);
-    let encrypted =
-        devices.endpoints.keys().filter(|id| network(*id).is_some_and(|network| network.encrypted));
+    let encrypted = devices.endpoints.keys().filter(|id| {
+        state.node.encryption >= Encryption::Sent || state.endpoints.get(*id).is_some_and(|it| it.encrypted)
+    });
     let source = || {
         Box::new(DataplaneError::Background {
             what: "encryption",

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
+use mesh_abi::encryption::ASSIGNED_NUMBER_PREFIX;
 
 use crate::interface_names::{DNS, LOOPBACK, OVERLAY};
 use crate::netlink::{Link, LinkKind, Netlink, NetlinkError};
@@ -41,12 +42,13 @@ pub async fn find(
     let (mut addresses, mut mtus, mut left_out) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
     let all = netlink.all_addresses().await?;
     // Fetch only links that have an IPv4 address. Listing all links is slow, because every task adds veth interfaces.
-    for (index, own) in all.iter().filter(|(_, own)| own.iter().any(|net| net.addr().is_ipv4())) {
+    let is_relevant = |net: &IpNet| net.addr().is_ipv4() || net.addr() == data_path_addr;
+    for (index, own) in all.iter().filter(|(_, own)| own.iter().any(is_relevant)) {
         let Some(link) = netlink.link_at(*index).await? else { continue };
         let uplink = describe(&link, own, data_path_addr);
         let has_tunnels = own.iter().any(|net| net.addr() == data_path_addr);
         let is_wanted = if chosen.is_empty() { is_public(&link) } else { chosen.contains(&link.name) };
-        if uplink.addresses.is_empty() || !(is_wanted || has_tunnels) {
+        if !has_tunnels && (uplink.addresses.is_empty() || !is_wanted) {
             continue;
         }
         let is_supported = link.mac.is_some() || link.is_raw_ip;
@@ -82,9 +84,14 @@ pub(crate) async fn read(
 
 fn describe(link: &Link, addresses: &[IpNet], data_path_addr: IpAddr) -> Uplink {
     let is_loopback = link.name == LOOPBACK;
-    // Skip the loopback and link-local addresses of `lo`. Keep any other address on `lo`, because external clients may
-    // reach it through a route to this machine.
-    let is_private = |address: Ipv4Addr| is_loopback && (address.is_loopback() || address.is_link_local());
+    // Skip the loopback and link-local addresses of `lo`, and the node's number. Keep any other address on `lo`, because
+    // external clients may reach it through a route to this machine.
+    let is_private = |address: Ipv4Addr| {
+        is_loopback
+            && (address.is_loopback()
+                || address.is_link_local()
+                || address.octets()[0] == ASSIGNED_NUMBER_PREFIX)
+    };
     let usable = addresses.iter().filter_map(|net| match net {
         IpNet::V4(net) if net.addr() == data_path_addr || !is_private(net.addr()) => Some(net),
         _ => None,

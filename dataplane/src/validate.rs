@@ -216,7 +216,7 @@ impl Problems {
     fn node(&mut self, state: &DesiredState) {
         let node = &state.node;
         self.require(
-            node.data_path_addr.is_ipv4(),
+            node.data_path_addr.is_ipv4() && node.number().is_ipv4(),
             Subject::Node,
             "data_path_addr",
             "must be an IPv4 address",
@@ -304,7 +304,7 @@ impl Problems {
     fn remote(&mut self, state: &DesiredState, subject: Subject, peer: IpAddr) {
         let known = state.peers.contains(&peer);
         self.require(known, subject, "location", "is not the address of a known peer");
-        let elsewhere = peer != state.node.data_path_addr;
+        let elsewhere = peer != state.node.number();
         self.require(
             elsewhere,
             subject,

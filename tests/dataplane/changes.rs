@@ -34,6 +34,7 @@ fn change(state: &mut DesiredState, first: &DesiredState, rng: &mut StdRng) {
                     service: None,
                     version: 1,
                     task: String::new(),
+                    encrypted: false,
                 },
             );
         }

@@ -15,8 +15,8 @@ use std::time::Duration;
 use aya::maps::{Map, MapData};
 use ipnet::IpNet;
 use mesh_dataplane::desired::{
-    Balancing, DesiredState, Endpoint, EndpointId, IngressReply, LocalEndpoint, LocalNode, Location, Network,
-    Protocol, PublishedPort, Vip, Vni,
+    Balancing, DesiredState, Encryption, Endpoint, EndpointId, IngressReply, LocalEndpoint, LocalNode,
+    Location, Network, Protocol, PublishedPort, Vip, Vni,
 };
 use mesh_dataplane::netlink::{Netlink, Veth, VethEnd};
 use mesh_dataplane::netns::Netns;
@@ -170,6 +170,8 @@ pub struct Task {
 
 /// A simulated cluster: nodes, tasks, an external client and the desired network configuration.
 pub struct World {
+    /// All endpoints require encryption if this is `Selective`.
+    pub encryption: Encryption,
     pub nodes: Vec<Node>,
     pub tasks: Vec<Task>,
     pub client: Netns,
@@ -194,6 +196,7 @@ impl World {
         let client = Netns::anonymous().unwrap();
         plug(&fabric, &client, "client", CLIENT).await;
         let mut world = Self {
+            encryption: Encryption::Unused,
             nodes: Vec::new(),
             tasks: Vec::new(),
             client,
@@ -288,6 +291,8 @@ impl World {
         let others = self.nodes.iter().map(|node| IpAddr::V4(node.address));
         DesiredState {
             node: LocalNode {
+                assigned_number: None,
+                encryption: self.encryption,
                 data_path_addr: here.into(),
                 data_path_port: 4789,
                 uplinks: vec!["eth0".to_owned()],
@@ -325,6 +330,7 @@ impl World {
                 service: None,
                 version: 1,
                 task: String::new(),
+                encrypted: false,
             };
             state.endpoints.insert(id, endpoint);
         }
@@ -353,6 +359,7 @@ impl World {
             Location::Remote(self.nodes[task.node].address.into())
         };
         Endpoint {
+            encrypted: self.encryption == Encryption::Selective,
             vni: task.vni,
             address: task.address.into(),
             location,
@@ -386,13 +393,13 @@ impl World {
     /// Enables encryption on the default network. For each node, starts a thread that forwards frames through the
     /// node's encrypted tunnels. The tunnels have no keys yet.
     pub async fn encrypt(&mut self) -> Vec<Arc<Tunnels>> {
-        let network = self.networks.get_mut(&VNI).unwrap();
-        (network.encrypted, network.mtu) = (true, 1500 - mesh_encryption::OVERHEAD);
+        self.networks.get_mut(&VNI).unwrap().mtu = 1500 - mesh_encryption::OVERHEAD;
+        self.encryption = self.encryption.max(Encryption::Selective);
         self.apply().await;
         let mut all = Vec::new();
         for node in &self.nodes {
             let device = node.netns.run(mesh_dataplane::open_encryption_device).unwrap().unwrap();
-            let tunnels = Arc::new(node.netns.run(|| Tunnels::open(device, node.address)).unwrap().unwrap());
+            let tunnels = Arc::new(node.netns.run(|| Tunnels::open(device)).unwrap().unwrap());
             all.push(Arc::clone(&tunnels));
             std::thread::spawn(move || tunnels.run());
         }
@@ -407,8 +414,13 @@ impl World {
             keys: others.iter().map(|number| key(number).public()).collect(),
             mtu: 1500,
             is_legacy: false,
+            candidates: vec![self.nodes[1 - node].address.into()],
         };
-        Settings { keys: own.iter().map(key).collect(), peers: [(self.nodes[1 - node].address, peer)].into() }
+        Settings {
+            keys: own.iter().map(key).collect(),
+            peers: [(self.nodes[1 - node].address, peer)].into(),
+            ..Settings::default()
+        }
     }
 
     /// Returns the number of mount points under `below`.
@@ -424,15 +436,7 @@ pub fn dns_client(id: EndpointId) -> Ipv4Addr {
 
 pub fn network(subnet: &str, gateway: &str) -> Network {
     let (subnet, gateway) = (subnet.parse().unwrap(), gateway.parse().unwrap());
-    Network {
-        name: String::new(),
-        subnet,
-        gateway,
-        mtu: 1450,
-        internal: false,
-        ingress: false,
-        encrypted: false,
-    }
+    Network { name: String::new(), subnet, gateway, mtu: 1450, internal: false, ingress: false }
 }
 
 /// Connects `netns` to the test cluster's bridge with a veth pair. The end on the bridge is named `port`, and the end

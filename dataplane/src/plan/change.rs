@@ -67,7 +67,7 @@ impl Change {
         let has_frontend =
             |key| observed.frontends.contains_key(&key) && !replaced.frontends.contains_key(&key);
         let is_taken = |vni, address| matches!(address, IpAddr::V4(at) if has_entry(MapKey::Endpoint(vni, at)) || has_frontend(FrontendKey::Vip(vni, at)));
-        let IpAddr::V4(node) = self.after.node.data_path_addr else { return true };
+        let IpAddr::V4(node) = self.after.node.number() else { return true };
         self.after.endpoints.values().any(|it| is_taken(it.vni, it.address))
             || self.after.vips.iter().any(|it| is_taken(it.vni, it.address))
             || self

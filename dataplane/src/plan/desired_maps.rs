@@ -8,7 +8,8 @@ use mesh_abi::balancing;
 use mesh_abi::balancing::LOOPBACK_ONLY;
 use mesh_abi::net::{
     BLOCK_METADATA, DRAINING, DnsClient, EGRESS, ENCRYPTED, Endpoint, HOST_TUNNELS, NodeAddress, NodeConfig,
-    OFF_LINK, PUBLISHED_ONLY, Peer, REPLY_DIRECT, SERVICE_KNOWN, SHARED, TaskInterface, UNPROVEN,
+    OFF_LINK, PUBLISHED_ONLY, Peer, REFUSE_PLAINTEXT, REPLY_DIRECT, SERVICE_KNOWN, SHARED, TaskInterface,
+    UNPROVEN,
 };
 use mesh_abi::policy::peer_key;
 use mesh_abi::{Be16, Be32};
@@ -18,8 +19,8 @@ use super::maps::{FrontendKey, MapKey, MapValue};
 use super::service_numbers::ServiceNumbers;
 use super::{guarded_ports, kept_addresses};
 use crate::desired::{
-    self, Balancing, DesiredState, EndpointId, IngressReply, LocalEndpoint, Location, Method, Network,
-    Protocol, PublishedPort,
+    self, Balancing, DesiredState, Encryption, EndpointId, IngressReply, LocalEndpoint, Location, Method,
+    Network, Protocol, PublishedPort,
 };
 use crate::interface_names;
 use crate::mtu::overlay_mtu;
@@ -126,7 +127,12 @@ impl DesiredMaps {
         for (id, endpoint) in &state.endpoints {
             let flags = SERVICE_KNOWN
                 | if serving.contains(id) { 0 } else { DRAINING }
-                | state.networks.get(&endpoint.vni).map_or(0, network_flags)
+                | if state.networks.get(&endpoint.vni).is_some_and(|it| it.ingress) {
+                    PUBLISHED_ONLY
+                } else {
+                    0
+                }
+                | if endpoint.encrypted { ENCRYPTED } else { 0 }
                 | publishing.get(id).map_or(0, |service| Endpoint::publishes(*service));
             maps.endpoint(state, interfaces, (*id, flags), endpoint);
         }
@@ -139,7 +145,7 @@ impl DesiredMaps {
             let frontend = maps.frontend(state, &vip.backends, services.number(&vip.service), vip.balancing);
             maps.frontends.insert(FrontendKey::Vip(vip.vni, address), frontend);
         }
-        let IpAddr::V4(address) = state.node.data_path_addr else { return maps };
+        let IpAddr::V4(address) = state.node.number() else { return maps };
         for port in &state.published {
             let frontend =
                 maps.frontend(state, &port.backends, services.number(&port.service), port.balancing);
@@ -159,23 +165,29 @@ impl DesiredMaps {
     }
 
     fn node(&mut self, state: &DesiredState, interfaces: &HostInterfaces) {
-        let IpAddr::V4(data_path_addr) = state.node.data_path_addr else { return };
+        let (IpAddr::V4(data_path_addr), IpAddr::V4(number)) =
+            (state.node.data_path_addr, state.node.number())
+        else {
+            return;
+        };
         let uplink = interfaces.uplink_of(data_path_addr);
         let config = NodeConfig {
-            data_path_addr: data_path_addr.into(),
+            data_path_addr: number.into(),
             vxlan_ifindex: interfaces.index(interface_names::OVERLAY),
             dns_ifindex: interfaces.index(interface_names::DNS),
             uplink_ifindex: uplink.map_or(0, |uplink| uplink.ifindex),
             tunnel_mtu: uplink.map_or(0, |uplink| overlay_mtu(uplink.mtu)).into(),
             flags: if state.node.ingress_reply == IngressReply::Direct { REPLY_DIRECT } else { 0 }
                 | if interfaces.has_ipsec { HOST_TUNNELS } else { 0 }
-                | if state.node.block_metadata { BLOCK_METADATA } else { 0 },
+                | if state.node.block_metadata { BLOCK_METADATA } else { 0 }
+                | if state.node.encryption >= Encryption::Sent { ENCRYPTED } else { 0 }
+                | if state.node.encryption == Encryption::Required { REFUSE_PLAINTEXT } else { 0 },
             data_path_port: Be16::new(state.node.data_path_port),
             reserved: 0,
         };
         self.entries.insert(MapKey::Config, MapValue::Config(config));
         let device = interfaces.index(interface_names::ENCRYPTION);
-        if device != 0 && state.networks.values().any(|network| network.encrypted) {
+        if device != 0 && state.node.encryption != Encryption::Unused {
             self.entries.insert(MapKey::EncryptionDevice, MapValue::EncryptionDevice(device));
         }
         let host = interfaces.index(interface_names::HOST);
@@ -183,8 +195,8 @@ impl DesiredMaps {
         self.entries.extend(guarded_ports::entries(state));
         for peer in &state.peers {
             if let IpAddr::V4(peer) = peer {
-                let on_link =
-                    uplink.is_some_and(|uplink| uplink.subnets.iter().any(|net| net.contains(peer)));
+                let on_link = number == data_path_addr
+                    && uplink.is_some_and(|uplink| uplink.subnets.iter().any(|net| net.contains(peer)));
                 let tunnel_mtu =
                     interfaces.tunnel_mtus.get(peer).map_or(0, |mtu| config.tunnel_mtu.min(*mtu));
                 let is_unproven = state.unproven_peers.contains(&IpAddr::V4(*peer));
@@ -193,12 +205,22 @@ impl DesiredMaps {
                 self.entries.insert(MapKey::Peer(*peer), MapValue::Peer(entry));
             }
         }
+        if number != data_path_addr {
+            let entry = NodeAddress { ifindex: config.uplink_ifindex, ..NodeAddress::default() };
+            self.entries.insert(MapKey::NodeAddress(number), MapValue::NodeAddress(entry));
+        }
         for uplink in interfaces.uplinks.values() {
             if let Some(source) = uplink.source(data_path_addr) {
                 self.entries.insert(MapKey::EgressSource(uplink.ifindex), MapValue::EgressSource(source));
             }
             for address in &uplink.addresses {
-                let flags = if uplink.is_virtual && *address != data_path_addr { SHARED } else { 0 };
+                // Behind NAT, this node's address can be the number of a node at another site.
+                let is_shared = if *address == data_path_addr {
+                    state.peers.contains(&(*address).into())
+                } else {
+                    uplink.is_virtual
+                };
+                let flags = if is_shared { SHARED } else { 0 };
                 let entry = NodeAddress { ifindex: uplink.ifindex, mac: uplink.mac, flags };
                 self.entries.insert(MapKey::NodeAddress(*address), MapValue::NodeAddress(entry));
             }
@@ -252,7 +274,7 @@ impl DesiredMaps {
             dns_client: local.dns_client.map_or(Be32::ZERO, Be32::from),
             endpoint: endpoint.id,
             mtu: network.mtu.into(),
-            flags: if network.internal { 0 } else { EGRESS },
+            flags: if network.internal { 0 } else { EGRESS } | endpoint.flags & ENCRYPTED,
             policy: endpoint.policy,
         };
         self.entries.insert(MapKey::TaskInterface(endpoint.ifindex), MapValue::TaskInterface(interface));
@@ -282,12 +304,6 @@ impl DesiredMaps {
             policy: 0,
         }
     }
-}
-
-/// Returns the flags for the endpoints of `network`: `PUBLISHED_ONLY` for the ingress network, and `ENCRYPTED` for an
-/// encrypted network.
-fn network_flags(network: &Network) -> u32 {
-    (if network.ingress { PUBLISHED_ONLY } else { 0 }) | if network.encrypted { ENCRYPTED } else { 0 }
 }
 
 fn flags(Balancing { method, affinity }: Balancing) -> u16 {

@@ -10,7 +10,7 @@ use mesh_abi::addressing::task_mac;
 use mesh_abi::program;
 
 use super::desired_maps::HostInterfaces;
-use crate::desired::{DesiredState, Endpoint, EndpointId, LocalEndpoint, Location};
+use crate::desired::{DesiredState, Encryption, Endpoint, EndpointId, LocalEndpoint, Location};
 use crate::interface_names;
 use crate::netlink::Mac;
 
@@ -191,7 +191,7 @@ impl DeviceState {
             attached.extend([Hook::TaskEgress, Hook::TaskIngress].map(|hook| Attachment::new(hook, &name)));
         }
         let overlay = Some(OverlayDevice { port: state.node.data_path_port, mtu: OVERLAY_MTU });
-        let encryption = state.networks.values().any(|network| network.encrypted);
+        let encryption = state.node.encryption != Encryption::Unused;
         attached
             .extend(encryption.then(|| Attachment::new(Hook::OverlayIngress, interface_names::ENCRYPTION)));
         Self { overlay, dns: true, host: true, encryption, endpoints, attached }

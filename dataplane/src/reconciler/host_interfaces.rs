@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use mesh_abi::encryption::ASSIGNED_NUMBER_PREFIX;
 use mesh_abi::net::Peer;
 use mesh_abi::{Be32, map};
 
@@ -13,6 +14,7 @@ use crate::bpf::pins::{BpfMapError, Pins};
 use crate::bpf::xdp::{XdpMode, XdpStatus};
 use crate::desired::{DesiredState, LocalNode};
 use crate::error::{ApplyErrors, DataplaneError};
+use crate::interface_names::LOOPBACK;
 use crate::netlink::Netlink;
 use crate::plan::HostInterfaces;
 use crate::uplinks;
@@ -66,6 +68,7 @@ impl Reconciler {
         self.tunnel_uplink =
             found.filter(|_| !interfaces.has_ipsec).map(|(name, uplink)| (name.clone(), uplink.clone()));
         if let Some((name, uplink)) = found
+            && node.assigned_number != Some(node.data_path_addr)
             && self.xdp_uplink.replace(uplink.ifindex) != Some(uplink.ifindex)
         {
             let mode = if uplink.is_raw_ip { XdpMode::Off } else { self.xdp };
@@ -106,11 +109,27 @@ pub(super) fn tunnel_mtus(pins: &Pins) -> Result<BTreeMap<Ipv4Addr, u32>, BpfMap
         .collect())
 }
 
+/// Makes `number` the only node number on `lo`. A node without IPv4 needs that address to talk to its own tasks.
+pub(super) async fn set_own_number(netlink: &Netlink, number: Option<IpAddr>) -> Result<(), DataplaneError> {
+    let mut missing = number;
+    for net in netlink.addresses(LOOPBACK).await? {
+        let is_number = ipv4(net.addr()).is_some_and(|it| it.octets()[0] == ASSIGNED_NUMBER_PREFIX);
+        if is_number && missing.take_if(|number| *number == net.addr()).is_none() {
+            netlink.delete_address(LOOPBACK, net).await?;
+        }
+    }
+    if let Some(number) = missing {
+        netlink.add_address(LOOPBACK, number.into()).await?;
+    }
+    Ok(())
+}
+
 /// Reads the properties of the configured uplink interfaces, skipping those that do not exist. Fails if none exists.
 ///
 /// Leaves the result's `indexes` field empty. That field is filled in later, after the dataplane has created its own
 /// interfaces.
 async fn read_uplinks(netlink: &Netlink, node: &LocalNode) -> Result<HostInterfaces, DataplaneError> {
+    set_own_number(netlink, node.assigned_number.filter(|it| *it == node.data_path_addr)).await?;
     let mut interfaces =
         HostInterfaces { has_ipsec: netlink.has_ipsec_policies(), ..HostInterfaces::default() };
     for name in &node.uplinks {

@@ -93,7 +93,7 @@ pub fn overlay_ingress(ctx: TcContext) -> i32 {
     if Skb(ctx.skb.skb).has_vlan_tag() {
         return drop_tagged(Skb(ctx.skb.skb));
     }
-    run!(ctx, overlay::from_tunnel)
+    run!(ctx, overlay::from_tunnel, flow_cache::decrypted_fast_path)
 }
 
 /// Handles packets that arrive from the underlay. Attached at tc ingress of each uplink.

@@ -3,6 +3,7 @@
 //! Packets that this module cannot handle go through the kernel's VXLAN device, with the same result.
 
 pub mod encryption;
+pub mod numbers;
 pub mod overlay;
 pub mod probe;
 

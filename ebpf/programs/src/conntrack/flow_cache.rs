@@ -34,6 +34,8 @@ const UPLINK: u32 = 2 << 30;
 const TUNNEL: u32 = 3 << 30;
 /// Bit in [`FlowCacheKey::origin`] that is set for UDP flows.
 const DATAGRAM: u32 = 1 << 29;
+/// Bit in [`FlowCacheKey::origin`] that is set for decrypted packets, so that plaintext cannot match their entries.
+pub const DECRYPTED: u32 = 1 << 28;
 
 /// Maximum number of bytes that a TCP flow may transfer through the flow cache before one packet must take the slow
 /// path again. The limit applies to packets that arrive on an uplink or tunnel.
@@ -93,6 +95,16 @@ pub fn uplink_fast_path(skb: Skb) -> Option<Verdict> {
     };
     let flow = find::<INNER>(skb, tunnel_origin(vni), node)?;
     if tunnel::decapsulate(skb) { Some(apply(skb, flow)) } else { None }
+}
+
+/// Runs the fast path for a packet on the encryption TAP device.
+#[inline(always)]
+pub fn decrypted_fast_path(skb: Skb) -> Option<Verdict> {
+    if !tunnel::encryption::is_decrypted(skb) {
+        return None;
+    }
+    let (vni, node) = tunnel::encryption::origin(skb)?;
+    Some(apply(skb, find::<0>(skb, tunnel_origin(vni) | DECRYPTED, node)?))
 }
 
 /// The header fields that the fast path reads from an unfragmented TCP or UDP packet without IP options.

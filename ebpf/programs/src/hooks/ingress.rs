@@ -38,7 +38,7 @@ use crate::packet::verdict::{Reject, Verdict, count};
 use crate::packet::{ETH_IPV4, Frame, Packet, PacketKind, early_fragments, local_reply, nat};
 use crate::policy::{self, Role};
 use crate::shared::{Lookup, Shared, store};
-use crate::tunnel::{encryption, overlay, probe};
+use crate::tunnel::{encryption, numbers, overlay, probe};
 use crate::{ports, scratch};
 
 /// Handles a packet that arrived on an uplink and was not decapsulated as tunnel traffic.
@@ -66,15 +66,11 @@ pub fn from_uplink(skb: Skb) -> Result<Verdict, Reject> {
 /// Handles a packet that arrives on an uplink and is not addressed to a published port.
 ///
 /// - A reply to a task's outbound connection goes to that task.
-/// - An encrypted overlay packet is dropped if its sender is not a peer node.
 /// - Any other packet goes to the host.
 #[inline(always)]
 fn other_traffic(packet: &mut Packet) -> Result<Verdict, Reject> {
     if let Some(flow) = egress::find_reply_flow(packet) {
         return egress::to_task(packet, flow);
-    }
-    if encryption::is_from_non_peer(packet) {
-        return Err(DropReason::NotPeer.into());
     }
     early_fragments::keep(packet, Be32::ZERO);
     packet.cacheable = 1;
@@ -232,8 +228,7 @@ fn select_backend(
     Ok(backend)
 }
 
-/// Tunnels a request to the backend's node without modifying the IP packet. The path continues there in
-/// [`from_tunnel`].
+/// Tunnels a request to the backend's node. The path continues there in [`from_tunnel`].
 #[inline(always)]
 fn forward_to_node(
     packet: &mut Packet,
@@ -243,12 +238,13 @@ fn forward_to_node(
 ) -> Result<Verdict, Reject> {
     let mtu = overlay::tunnel_mtu(backend.node, config);
     overlay::fits(packet, mtu)?;
+    numbers::translate(packet, REQUEST_MARK, config)?;
     ports::insert(&FORWARDED_PORTS, packet.tuple.dport);
     count(packet.skb, Path::IngressOut);
     let on_tunnel_uplink = packet.skb.ifindex() == config.uplink_ifindex;
     let from = if on_tunnel_uplink { mac_of(config.data_path_addr) } else { REPLY_VIA_INGRESS_MAC };
     nat::set_macs(packet.skb, from, marked_mac(mark, backend.id))?;
-    Ok(overlay::encapsulate(packet, INGRESS_VNI, backend.node, mtu, config))
+    overlay::encapsulate(packet, INGRESS_VNI, backend.node, mtu, backend.flags, config)
 }
 
 /// Updates the conntrack entry `flow` and delivers the packet to the flow's backend on this node.
@@ -324,6 +320,7 @@ pub fn from_tunnel(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Resu
     match (marked >> 32) as u8 {
         SEARCH_MARK if !owner_search::owns(packet) => owner_search::disown(packet, node, config),
         UNKNOWN_MARK => {
+            numbers::translate(packet, UNKNOWN_MARK, config)?;
             let frontend = published(&packet.tuple, packet.protocol, packet.dst).ok_or(DropReason::NoFlow)?;
             owner_search::disowned(packet, frontend, node)
         }
@@ -340,6 +337,7 @@ pub fn from_tunnel(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Resu
 /// MAC address. In a request, those bytes are the backend's endpoint ID.
 #[inline(never)]
 fn marked(skb: Skb) -> u64 {
+    encryption::restore_macs(skb);
     match Frame::read(skb) {
         Ok(frame) => u64::from(frame.dmac[1]) << 32 | u64::from(mac_number(frame.dmac)),
         Err(_) => 0,
@@ -364,7 +362,7 @@ fn tunnelled_request(
     };
     let source = packet.dst;
     if local_reply::reject(packet, &reject, source) {
-        ingress_reply::send(packet, node, true, config)
+        ingress_reply::send(packet, node, true, encryption::arrival_flags(packet.skb), config)
     } else {
         Ok(Verdict::DROP)
     }
@@ -396,6 +394,7 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
         if flow.get().kind == Kind::Egress as u8 {
             return Err(DropReason::TunnelMark.into());
         }
+        encryption::check_arrival(packet.skb, flow.get().backend)?;
         if is_taken_over(packet, flow, node) {
             conntrack::forget(&key, flow);
         } else if let Some(backend) = lb::backend_of_flow(packet, &key, flow, now)? {
@@ -403,6 +402,7 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
             return follow(packet, &key, flow, backend, Path::IngressIn, now);
         }
     }
+    encryption::check_arrival(packet.skb, id)?;
     let backend = lb::endpoint_by_id(id).ok_or(Reject::reset(DropReason::UnknownBackend))?;
     let frontend = published(&packet.tuple, packet.protocol, config.data_path_addr)
         .ok_or(Reject::reset(DropReason::UnknownPublished))?;
@@ -427,6 +427,7 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
 /// addressed to a host process.
 #[inline(always)]
 fn tunnelled_reply(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Result<Verdict, Reject> {
+    numbers::translate(packet, REPLY_MARK, config)?;
     own_address(packet.src).ok_or(DropReason::TunnelReply)?;
     let request_tuple = packet.tuple.reversed();
     let key = FlowKey::new(INGRESS_VNI, request_tuple, packet.protocol);
@@ -438,6 +439,7 @@ fn tunnelled_reply(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Resu
             if lb::endpoint_by_id(flow.get().backend).is_some_and(|backend| backend.node != node) {
                 return Err(DropReason::TunnelReply.into());
             }
+            encryption::check_arrival(packet.skb, flow.get().backend)?;
             if packet.kind == PacketKind::Transport && flow.get().flags & SEEKING_OWNER == 0 {
                 conntrack::note_remote_reply(packet, &key, flow);
             }

@@ -21,7 +21,7 @@ use mesh_abi::addressing::INGRESS_VNI;
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, INBOUND, Kind, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
-use mesh_abi::net::{ENCRYPTED, Endpoint, NodeConfig, PUBLISHED_ONLY};
+use mesh_abi::net::{ENCRYPTED, Endpoint, NodeConfig, PUBLISHED_ONLY, REFUSE_PLAINTEXT};
 use mesh_abi::probe::{CHECK_MARK, CHECK_VNI};
 
 use crate::conntrack::{self, flow_cache, ownership};
@@ -62,6 +62,9 @@ pub fn is_peer(node: Be32) -> bool {
 #[inline(always)]
 pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
     let config = config()?;
+    if config.flags & REFUSE_PLAINTEXT != 0 && !encryption::is_decrypted(skb) {
+        return Err(DropReason::Unencrypted.into());
+    }
     match Frame::read(skb)?.ether_type {
         ETH_IPV4 => {}
         ETH_IPV6 => return Err(DropReason::Ipv6.into()),
@@ -85,17 +88,14 @@ pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
         return probe::receive_check(&mut packet, node, config);
     }
     early_fragments::keep(&mut packet, node);
-    flow_cache::note_arrival(&packet, flow_cache::tunnel_origin(vni), node)?;
+    let decrypted = if encryption::is_decrypted(skb) { flow_cache::DECRYPTED } else { 0 };
+    flow_cache::note_arrival(&packet, flow_cache::tunnel_origin(vni) | decrypted, node)?;
     let verdict = if vni == INGRESS_VNI {
         ingress::from_tunnel(&mut packet, node, config)?
     } else {
         to_task(&mut packet, node, config)?
     };
-    // Do not add a decrypted packet's flow to the flow cache. A cache hit would let later packets of the flow through
-    // even if they arrived in plaintext.
-    if !encryption::is_decrypted(skb) {
-        flow_cache::cache_verdict(&packet, &verdict);
-    }
+    flow_cache::cache_verdict(&packet, &verdict);
     Ok(verdict)
 }
 
@@ -246,7 +246,7 @@ fn track(
 #[inline(never)]
 fn tunnel_key(skb: Skb) -> u64 {
     if encryption::is_decrypted(skb) {
-        return encryption::origin(skb);
+        return encryption::origin(skb).map_or(0, |(vni, node)| u64::from(node.get()) << 32 | u64::from(vni));
     }
     // SAFETY: the struct holds only integers, so all zeroes is a valid value.
     let mut key: bpf_tunnel_key = unsafe { core::mem::zeroed() };

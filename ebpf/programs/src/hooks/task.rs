@@ -242,7 +242,7 @@ fn reply(
     conntrack::touch(packet, key, flow, now);
     nat::rewrite(packet, &rewrite)?;
     if kind == Kind::Published as u8 {
-        return ingress_reply::send(packet, node, through, config);
+        return ingress_reply::send(packet, node, through, interface.flags, config);
     }
     overlay::count_reverse(packet.skb, kind);
     overlay::forward(packet, client.ok_or(DropReason::NoEndpoint)?, config)

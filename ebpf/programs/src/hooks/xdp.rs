@@ -36,7 +36,7 @@ use crate::packet::{ETH_IPV4, is_mid_stream, nat, next_hop};
 use crate::ports;
 use crate::scratch::Arrival;
 use crate::shared::Shared;
-use crate::tunnel::{self, overlay};
+use crate::tunnel::{self, encryption, overlay};
 
 /// A frame that the XDP program is processing. If the frame spans several buffers, the program sees only the first one.
 /// Such a frame looks truncated, so the XDP program passes it on to the tc program.
@@ -173,7 +173,8 @@ fn by_hash(frame: XdpFrame, packet: &Plain, config: &NodeConfig) -> Option<(Be32
     let [sport, dport] = [ports as u16, (ports >> 16) as u16].map(Be16::from_raw);
     let key = FlowKey::new(INGRESS_VNI, Tuple { src, dst, sport, dport }, TCP);
     let frontend = ingress::published(&key.tuple, TCP, dst).filter(|frontend| frontend.is_public())?;
-    let backend = hashed::backend(frontend, &key)?;
+    let backend =
+        hashed::backend(frontend, &key).filter(|backend| !encryption::applies(backend.flags, config))?;
     // Leave the packet to the tc hook if it arrived on one interface but is addressed to another. Replies must leave
     // through the interface on which the packet arrived. Only the tc hook can record which interface that was.
     let is_here = dst == config.data_path_addr || own_address(dst)?.ifindex == frame.ifindex();

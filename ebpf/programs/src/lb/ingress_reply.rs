@@ -19,9 +19,15 @@ use crate::tunnel::overlay;
 /// Sends a backend's reply towards the client. Reverse NAT must already have been applied.
 ///
 /// `node` is the node that received the client's request. Setting `through` disables direct server return, so that the
-/// reply always travels via `node`.
+/// reply always travels via `node`. `flags` are passed to [`overlay::encapsulate`].
 #[inline(always)]
-pub fn send(packet: &mut Packet, node: Be32, through: bool, config: &NodeConfig) -> Result<Verdict, Reject> {
+pub fn send(
+    packet: &mut Packet,
+    node: Be32,
+    through: bool,
+    flags: u32,
+    config: &NodeConfig,
+) -> Result<Verdict, Reject> {
     if node == config.data_path_addr {
         if host_reply::is_own_client(packet.dst) {
             return host_reply::send(packet);
@@ -46,7 +52,7 @@ pub fn send(packet: &mut Packet, node: Be32, through: bool, config: &NodeConfig)
     }
     count(packet.skb, Path::ReplyOut);
     nat::set_macs(packet.skb, mac_of(config.data_path_addr), reply_mac(node))?;
-    Ok(overlay::encapsulate(packet, INGRESS_VNI, node, mtu, config))
+    overlay::encapsulate(packet, INGRESS_VNI, node, mtu, flags, config)
 }
 
 /// Sends a reply directly to the client. If the client is this node, the reply is injected as if it had arrived on the

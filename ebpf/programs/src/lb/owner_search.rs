@@ -26,7 +26,7 @@ use crate::packet::skb::now;
 use crate::packet::verdict::{Reject, Verdict, count};
 use crate::packet::{Header, Packet, PacketKind, nat};
 use crate::shared::{Lookup, Shared, store};
-use crate::tunnel::overlay;
+use crate::tunnel::{encryption, overlay};
 use crate::{allowances, scratch};
 
 /// Rate limit for queries. A query is a packet that this node tunnels to another node to find the backend of an unknown
@@ -150,7 +150,8 @@ pub fn disown(packet: &Packet, node: Be32, config: &NodeConfig) -> Result<Verdic
     }
     count(packet.skb, Path::NotOwned);
     nat::set_macs(packet.skb, mac_of(config.data_path_addr), marked_mac(UNKNOWN_MARK, 0))?;
-    Ok(overlay::encapsulate(packet, INGRESS_VNI, node, overlay::tunnel_mtu(node, config), config))
+    let mtu = overlay::tunnel_mtu(node, config);
+    overlay::encapsulate(packet, INGRESS_VNI, node, mtu, encryption::arrival_flags(packet.skb), config)
 }
 
 /// Handles a client's packet that the peer `node` has sent back, because that peer does not run the connection's

@@ -4,7 +4,7 @@ use mesh_abi::Be32;
 use mesh_abi::addressing::{mac_number, mac_of, task_mac};
 use mesh_abi::conntrack::Kind;
 use mesh_abi::counter::Path;
-use mesh_abi::net::{ENCRYPTED, Endpoint, EndpointKey, NodeConfig};
+use mesh_abi::net::{Endpoint, EndpointKey, NodeConfig};
 
 use crate::maps::{ENDPOINTS, PEERS};
 use crate::packet::buffer::Buffer;
@@ -35,14 +35,14 @@ pub fn forward(packet: &Packet, endpoint: &Endpoint, config: &NodeConfig) -> Res
         count(packet.skb, Path::Local);
         return deliver(packet, endpoint);
     }
-    if endpoint.flags & ENCRYPTED != 0 {
-        return encryption::send(packet.skb, packet.sender, endpoint);
-    }
     let mtu = tunnel_mtu(endpoint.node, config);
-    fits(packet, mtu)?;
-    count(packet.skb, Path::OverlayOut);
+    // The encryption server splits large packets itself.
+    if !encryption::applies(endpoint.flags, config) {
+        fits(packet, mtu)?;
+        count(packet.skb, Path::OverlayOut);
+    }
     nat::set_macs(packet.skb, task_mac(packet.sender), mac_of(endpoint.address))?;
-    Ok(encapsulate(packet, endpoint.vni, endpoint.node, mtu, config))
+    encapsulate(packet, endpoint.vni, endpoint.node, mtu, endpoint.flags, config)
 }
 
 /// Returns whether a tunnelled packet was sent by the endpoint `sender`, according to the endpoint ID in its inner
@@ -87,11 +87,22 @@ pub fn fits(packet: &Packet, mtu: u32) -> Result<(), Reject> {
     if size(packet) > mtu && packet.dont_fragment() { Err(Reject::too_big(mtu)) } else { Ok(()) }
 }
 
-/// Returns the verdict that tunnels the packet to `node`. A packet larger than `mtu` goes through the VXLAN device,
+/// Returns the verdict that tunnels the packet to `node`, encrypted if [`encryption::applies`] to `flags`. All task
+/// traffic between nodes passes this function. A plaintext packet larger than `mtu` goes through the VXLAN device,
 /// which fragments it.
 #[inline(always)]
-pub fn encapsulate(packet: &Packet, vni: u32, node: Be32, mtu: u32, config: &NodeConfig) -> Verdict {
-    Verdict::tunnel(config.vxlan_ifindex, vni, node, if size(packet) > mtu { 0 } else { mtu })
+pub fn encapsulate(
+    packet: &Packet,
+    vni: u32,
+    node: Be32,
+    mtu: u32,
+    flags: u32,
+    config: &NodeConfig,
+) -> Result<Verdict, Reject> {
+    if encryption::applies(flags, config) {
+        return encryption::send(packet.skb, vni, node);
+    }
+    Ok(Verdict::tunnel(config.vxlan_ifindex, vni, node, if size(packet) > mtu { 0 } else { mtu }))
 }
 
 /// Adds a reply to the `VipReverse` traffic counter if its flow was addressed to a service's virtual IP. `kind` is the
