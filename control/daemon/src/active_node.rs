@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::future::join_all;
 use mesh_agent::agent;
-use mesh_agent::encryption::{self, Encryption};
+use mesh_agent::encryption::{self, Encryption, KeyRingFile};
 use mesh_agent::handle::{AgentHandle, Inbox, channel};
 use mesh_agent::image_fetcher::ImageFetcher;
 use mesh_agent::image_gc::{FetchedImages, ImageCollector};
@@ -116,7 +116,7 @@ impl ActiveNode {
         api: &RemoteApi,
     ) -> Result<Self, DaemonError> {
         config.describer.set_runtime(membership.runtime.as_str());
-        encryption::load_keys(&config.run_dir, &config.describer);
+        let key_ring = encryption::load_keys(&config.run_dir, &keys.identity(), &config.describer);
         let tls = ReloadableTls::new(&keys.identity(), state.identity().load_trust()?)?;
         let saved = SavedStateFile::new(state.view()).load_or_reset()?;
         let membership_file = MembershipFile::new(state.clone(), membership);
@@ -159,17 +159,8 @@ impl ActiveNode {
         report_support(config, membership.runtime, agent_cancel.clone()).await;
         report_volumes(config, &membership, &agent, &agent_cancel);
         let (session_state, session, end_session) = spawn_session(settings, managers.clone(), saved);
-        essential::spawn("manager list writer", membership_file.clone().persist_managers(managers.watch()));
         essential::spawn("role writer", membership_file.clone().follow(agent.role_spec.clone()));
-        let fallbacks =
-            manager_fallbacks::run(membership_file.clone(), managers.clone(), session_state.clone());
-        essential::spawn("manager fallbacks", agent_cancel.clone().run_until_cancelled_owned(fallbacks));
-        let listening = RediscoveryListener {
-            membership_file: membership_file.clone(),
-            tls: tls.clone(),
-            managers: managers.clone(),
-        };
-        essential::spawn("manager rediscovery", listening.run(session_state.clone(), agent_cancel.clone()));
+        track_managers(&membership_file, &tls, &managers, &session_state, &agent_cancel);
         let renewing = CertificateRenewer {
             keys: keys.clone(),
             files: state.identity(),
@@ -183,8 +174,10 @@ impl ActiveNode {
         essential::spawn("certificate renewal", renewing.run(agent_cancel.clone()));
         let running = Running { session, end_session, stop_agent };
         let cancel = agent_cancel.clone();
-        match start_agent(config, state, &membership, addresses, image_channel, inbox, cancel).await {
+        match start_agent(config, state, &key_ring, addresses, image_channel, inbox, cancel).await {
             Ok((dataplane, traffic, network, runtime)) => {
+                let writer = keys.clone().persist_overlay_keys(key_ring.watch());
+                essential::spawn("key ring writer", agent_cancel.clone().run_until_cancelled_owned(writer));
                 let standalone = (membership.runtime != NodeRuntime::Docker).then(|| {
                     let (events, manager) = (agent.events.clone(), manager_channel.clone());
                     StandaloneContainers::open(Arc::clone(&runtime), events, manager, agent_cancel.clone())
@@ -311,6 +304,7 @@ impl ActiveNode {
     pub async fn leave(self: Arc<Self>, config: &Config) {
         self.end(CloseReason::Leave).await;
         self.network.encryption.stop().await;
+        self.keys.close().await;
         if let Err(error) = self.network.stop_dns().await {
             tracing::warn!(%error, "failed to stop the DNS server");
         }
@@ -386,6 +380,22 @@ async fn remove_tasks(runtime: &dyn Runtime) {
     join_all(removals).await;
 }
 
+/// Persists the managers' addresses, and looks for other addresses while the node has no session.
+fn track_managers(
+    file: &MembershipFile,
+    tls: &ReloadableTls,
+    managers: &KnownManagers,
+    session: &watch::Receiver<SessionState>,
+    stop: &CancellationToken,
+) {
+    essential::spawn("manager list writer", file.clone().persist_managers(managers.watch()));
+    let fallbacks = manager_fallbacks::run(file.clone(), managers.clone(), session.clone());
+    essential::spawn("manager fallbacks", stop.clone().run_until_cancelled_owned(fallbacks));
+    let listening =
+        RediscoveryListener { membership_file: file.clone(), tls: tls.clone(), managers: managers.clone() };
+    essential::spawn("manager rediscovery", listening.run(session.clone(), stop.clone()));
+}
+
 /// Reports the node's volumes to the leader until `stop` is cancelled.
 fn report_volumes(config: &Config, membership: &Membership, agent: &AgentHandle, stop: &CancellationToken) {
     let (describer, volumes) = (config.describer.clone(), membership.runtime.config(config).volumes());
@@ -399,12 +409,13 @@ fn report_volumes(config: &Config, membership: &Membership, agent: &AgentHandle,
 async fn start_agent(
     config: &Config,
     state: &StateDir,
-    membership: &Membership,
+    key_ring: &KeyRingFile,
     addresses: AddressFollower,
     image_channel: watch::Receiver<Option<Channel>>,
     inbox: Inbox,
     stop: CancellationToken,
 ) -> Result<(Arc<Dataplane>, Option<TrafficRecorder>, Network, Arc<dyn Runtime>), DaemonError> {
+    let membership = &addresses.membership();
     let dataplane = Dataplane::open(dataplane_config(config)).await.map_err(DaemonError::dataplane)?;
     let dataplane = Arc::new(dataplane);
     let reader = dataplane.edge_reader().map_err(DaemonError::dataplane)?;
@@ -412,6 +423,7 @@ async fn start_agent(
     let encryption = Encryption::start(
         &dataplane,
         &config.run_dir,
+        key_ring,
         config.overlay_key_rotation,
         &config.describer,
         inbox.events(),

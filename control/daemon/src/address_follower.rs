@@ -41,6 +41,11 @@ impl AddressFollower {
         if let Err(error) = self.update().await {
             tracing::warn!(%error, "failed to update the node's addresses");
         }
+        self.membership()
+    }
+
+    /// Returns the membership with the current addresses.
+    pub fn membership(&self) -> Membership {
         self.membership_file.now()
     }
 

@@ -4,6 +4,8 @@
 //! the data keys that encrypt the Raft log and snapshots. The key file is encrypted with the cluster's unlock key.
 //! Unless autolock is enabled, the unlock key is stored in the same file. Every change is persisted before it takes
 //! effect.
+//!
+//! The keys of the node's tunnel are part of its identity, so they are in the same file as the TLS key.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -16,7 +18,9 @@ use mesh_identity::tls::NodeIdentity;
 use mesh_identity::{DataKeys, IdentityError, KeyFile, LockError, ManagerKeys, UnlockKey};
 use mesh_raft::disk::{DataKey, KeyRing as RaftKeys};
 use mesh_raft::{Raft, ReadError, ReencryptError};
+use mesh_rpc::backoff::Backoff;
 use mesh_rpc::entropy::SystemEntropy;
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// Delay before a failed update of the key file is retried.
@@ -31,6 +35,8 @@ pub struct Keys {
 struct Inner {
     files: IdentityDir,
     persisted: Mutex<PersistedKeys>,
+    /// Lock that serializes writes, so that readers never wait for the disk. Its value is `false` after [`Keys::close`].
+    writing: Mutex<bool>,
 }
 
 /// An in-memory copy of the persisted keys.
@@ -99,7 +105,7 @@ fn opened(
 
 impl Keys {
     fn of(files: IdentityDir, persisted: PersistedKeys) -> Self {
-        Self { inner: Arc::new(Inner { files, persisted: Mutex::new(persisted) }) }
+        Self { inner: Arc::new(Inner { files, persisted: Mutex::new(persisted), writing: Mutex::new(true) }) }
     }
 
     /// Persists the identity of a node that has just joined and returns its key store. Fails if the file cannot be
@@ -142,12 +148,38 @@ impl Keys {
 
     /// Applies `change` and persists the result. On error, the keys in memory are unchanged.
     fn change(&self, change: impl FnOnce(&mut PersistedKeys)) -> Result<(), IdentityError> {
-        let mut persisted = self.persisted();
-        let mut next = persisted.clone();
+        let is_open = self.inner.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = self.persisted().clone();
         change(&mut next);
-        save(&self.inner.files, &next)?;
-        *persisted = next;
+        if *is_open {
+            save(&self.inner.files, &next)?;
+        }
+        *self.persisted() = next;
         Ok(())
+    }
+
+    /// Waits for any write in progress and keeps later changes off the disk, so that the caller can delete the files.
+    pub async fn close(&self) {
+        let inner = Arc::clone(&self.inner);
+        let close = move || *inner.writing.lock().unwrap_or_else(PoisonError::into_inner) = false;
+        let _never_panics = tokio::task::spawn_blocking(close).await;
+    }
+
+    /// Stores each value of `ring` with the node's identity, until the channel closes. Failed writes are retried.
+    pub async fn persist_overlay_keys(self, mut ring: watch::Receiver<Vec<u8>>) {
+        let mut backoff = Backoff::new(RETRY_DELAY, Duration::from_secs(30));
+        while ring.wait_for(|ring| *ring != self.identity().overlay_keys()).await.is_ok() {
+            let (keys, latest) = (self.clone(), ring.borrow().clone());
+            let write = move || Ok(keys.change(|persisted| persisted.identity.set_overlay_keys(&latest))?);
+            match tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(KeysError::Task(error)))
+            {
+                Ok(()) => backoff.reset(),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to save the overlay encryption keys; retrying");
+                    sleep(backoff.next_wait()).await;
+                }
+            }
+        }
     }
 
     /// Returns the node's certificate and private key.
@@ -161,8 +193,11 @@ impl Keys {
     }
 
     /// Replaces the node's certificate and private key. Fails if they cannot be persisted.
-    pub fn renew(&self, identity: NodeIdentity) -> Result<(), IdentityError> {
-        self.change(|persisted| persisted.identity = identity)
+    pub fn renew(&self, mut identity: NodeIdentity) -> Result<(), IdentityError> {
+        self.change(|persisted| {
+            identity.set_overlay_keys(&persisted.identity.overlay_keys());
+            persisted.identity = identity;
+        })
     }
 
     /// Returns the keys that encrypt the Raft state, creating them if the node has none. Fails if new keys cannot be

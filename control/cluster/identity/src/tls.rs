@@ -6,6 +6,7 @@
 
 use std::sync::{Arc, LazyLock};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use mesh_core::spec::Role;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -63,6 +64,9 @@ impl std::fmt::Debug for NodeIdentity {
 }
 
 impl NodeIdentity {
+    /// Start of the line that holds the overlay keys. PEM parsers, and therefore older releases, ignore the line.
+    const OVERLAY_KEYS: &str = "# overlay-keys ";
+
     /// Combines a PEM certificate and a PEM private key. Fails if either is invalid or they do not match.
     pub fn new(certificate_pem: &str, key_pem: &str) -> Result<Self, IdentityError> {
         Self::from_pem(&Zeroizing::new([certificate_pem, key_pem].concat()))
@@ -83,6 +87,21 @@ impl NodeIdentity {
     /// Returns the certificate and the private key as one PEM string, so that they can be stored and replaced together.
     pub fn to_pem(&self) -> &Zeroizing<String> {
         &self.pem
+    }
+
+    /// Returns the encoded keys of the node's tunnel, which are empty if none were added.
+    pub fn overlay_keys(&self) -> Vec<u8> {
+        let text = self.pem.lines().find_map(|line| line.strip_prefix(Self::OVERLAY_KEYS));
+        text.and_then(|text| BASE64_STANDARD.decode(text).ok()).unwrap_or_default()
+    }
+
+    /// Makes `keys` part of [`Self::to_pem`], so that they are stored and protected like the TLS key.
+    pub fn set_overlay_keys(&mut self, keys: &[u8]) {
+        if self.overlay_keys() != keys {
+            let pem = self.pem.split(Self::OVERLAY_KEYS).next().unwrap_or_default().trim_end();
+            let text = Zeroizing::new(BASE64_STANDARD.encode(keys));
+            self.pem = Zeroizing::new([pem, "\n", Self::OVERLAY_KEYS, &text, "\n"].concat());
+        }
     }
 
     /// Returns the identity stated in the certificate.

@@ -11,7 +11,7 @@ mod saving;
 mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,12 +45,13 @@ use super::saved_state::SavedStateFile;
 use super::task_state_machine::{
     DeparturePhase, EndpointPhase, Failure, Operation, Process, Step, TaskRun, Wanted, next,
 };
+use super::tunnel_health::TunnelHealth;
 
 /// The state of the agent's event loop.
 pub struct Agent {
     node: NodeFacts,
     probed: ProbeResults,
-    dead_tunnels: BTreeSet<IpAddr>,
+    tunnels: TunnelHealth,
     runtime: Arc<dyn Runtime>,
     /// Source of the images that the runtime lacks. With `None`, a missing image is an error.
     images: Option<Arc<ImageFetcher>>,
@@ -121,7 +122,7 @@ pub async fn start<N: NodeNetwork>(
     let mut agent = Agent {
         node,
         probed: ProbeResults::new(),
-        dead_tunnels: BTreeSet::new(),
+        tunnels: TunnelHealth::default(),
         runtime,
         images,
         file,
@@ -218,7 +219,7 @@ impl Agent {
             Event::Facts(reply) => drop(reply.send(self.node.clone())),
             Event::Node(node) => self.node = *node,
             Event::Probed(results) => self.probed = results,
-            Event::DeadTunnels(peers) => self.dead_tunnels = peers,
+            Event::Tunnels(health) => self.tunnels = health,
             Event::HostShutdown { deregister, stopped } => self.begin_host_shutdown(deregister, stopped),
             Event::Reconcile => {}
             Event::Ping(reply) => drop(reply.send(())),

@@ -11,9 +11,11 @@ use mesh_dataplane::desired::{
     Balancing, DesiredState, Endpoint, GuardedPort, IngressReply, LocalEndpoint, LocalNode, Location, Method,
     Network, Protocol, PublishedPort, VXLAN_OVERHEAD, Vip,
 };
+use mesh_dataplane::interface_names::LOOPBACK;
 use mesh_policy::{Label, Policy};
 
 use super::egress;
+use super::encryption::desired::{is_protected, is_protected_here, level};
 use super::facts::{LocalFacts, LocalTask};
 use super::kept_addresses::kept_addresses;
 use super::reachability::{has_dead_tunnel, is_lost, is_on_down_node, prefer};
@@ -32,13 +34,15 @@ pub fn desired_state(set: &AssignmentSet, facts: &LocalFacts) -> DesiredState {
     // A node can claim the address of a node that is down, which must not cancel that node's proof.
     let proven: BTreeSet<_> =
         peers.clone().filter(|peer| !peer.is_unproven).map(|peer| peer.address).collect();
+    // The encrypted tunnel has its own probes.
+    let probed = set.endpoints.values().filter(|_| !set.settings.encryption.refuses_plaintext());
     DesiredState {
         node: local_node(set, facts),
         peers: others.values().copied().collect(),
         unproven_peers: others.values().filter(|address| !proven.contains(address)).copied().collect(),
         guarded: guarded(set, &others),
         peer_addresses: peers.flat_map(|peer| &peer.addresses).copied().collect(),
-        probed: set.endpoints.values().filter_map(|view| others.get(&view.node)).copied().collect(),
+        probed: probed.filter_map(|view| others.get(&view.node)).copied().collect(),
         networks: networks(set, facts),
         kept_addresses: kept_addresses(set, facts, &backends),
         vips: vips(set, &backends),
@@ -48,10 +52,16 @@ pub fn desired_state(set: &AssignmentSet, facts: &LocalFacts) -> DesiredState {
 }
 
 fn local_node(set: &AssignmentSet, facts: &LocalFacts) -> LocalNode {
+    let mut uplinks = facts.node.uplinks.clone();
+    if facts.node.data_path_addr.is_ipv6() && !uplinks.iter().any(|name| name == LOOPBACK) {
+        uplinks.push(LOOPBACK.to_owned());
+    }
     LocalNode {
-        data_path_addr: facts.node.data_path_addr,
+        data_path_addr: facts.node.host_address(set),
+        assigned_number: facts.node.assigned_number(set),
+        encryption: level(set),
         data_path_port: set.settings.data_path_port,
-        uplinks: facts.node.uplinks.clone(),
+        uplinks,
         ingress_reply: match set.settings.ingress_reply {
             spec::IngressReply::Through => IngressReply::Through,
             spec::IngressReply::Direct => IngressReply::Direct,
@@ -61,8 +71,13 @@ fn local_node(set: &AssignmentSet, facts: &LocalFacts) -> LocalNode {
 }
 
 fn networks(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Network> {
-    let overhead =
-        |view: &NetworkView| if view.encrypted { mesh_encryption::OVERHEAD } else { VXLAN_OVERHEAD };
+    let overhead = |view: &NetworkView| {
+        if view.encrypted || set.settings.encryption.encrypts() {
+            mesh_encryption::OVERHEAD
+        } else {
+            VXLAN_OVERHEAD
+        }
+    };
     let network = |view: &NetworkView| Network {
         name: view.name.clone(),
         subnet: view.subnet,
@@ -70,17 +85,16 @@ fn networks(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Network> {
         mtu: view.mtu.unwrap_or_else(|| facts.node.path_mtu.saturating_sub(overhead(view))),
         internal: view.internal,
         ingress: view.ingress,
-        encrypted: view.encrypted,
     };
     let egress = facts.tasks.values().filter_map(|local| egress::network(local, facts.node.path_mtu));
     set.networks.values().map(|view| (view.vni.0, network(view))).chain(egress).collect()
 }
 
-/// Returns the overlay tunnel address of every other node. Skips any node that has the same address as this one. Such a
+/// Returns the number of every other node. Skips any node that has the same number as this one. Such a
 /// node is a stale record from before this machine rejoined the cluster with a new node ID.
 fn others(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<NodeId, IpAddr> {
     let all = set.peers.iter().map(|(id, peer)| (*id, peer.address));
-    all.filter(|(id, address)| *id != facts.node.id && *address != facts.node.data_path_addr).collect()
+    all.filter(|(id, address)| *id != facts.node.id && *address != facts.node.number(set)).collect()
 }
 
 /// Returns the network endpoints of local and remote tasks. A local task is included only while it is attached to its
@@ -96,7 +110,8 @@ fn endpoints(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Endpoint>
         let vni = set.networks.get(&view.network)?.vni.0;
         let service = view.service_name().map(str::to_owned);
         let (version, task) = (view.spec_version, view.task_name.clone());
-        Some((id.0, Endpoint { vni, address: view.address, location, weight: 1, service, version, task }))
+        let (address, encrypted) = (view.address, is_protected(set, view));
+        Some((id.0, Endpoint { vni, address, location, weight: 1, service, version, task, encrypted }))
     });
     let here = facts.tasks.values().flat_map(|local| local_endpoints(set, local));
     remote.chain(here).chain(facts.tasks.values().filter_map(egress::endpoint)).collect()
@@ -117,7 +132,8 @@ fn local_endpoints(set: &AssignmentSet, local: &LocalTask) -> Vec<(u32, Endpoint
             dns_client: (index == 0).then_some(local.dns_client),
             policy: local.policy.clone(),
         });
-        Some((endpoint.id.0, local.endpoint(vni, endpoint.address, location)))
+        let encrypted = is_protected_here(set, local, endpoint.network);
+        Some((endpoint.id.0, Endpoint { encrypted, ..local.endpoint(vni, endpoint.address, location) }))
     });
     made.collect()
 }

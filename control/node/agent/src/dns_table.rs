@@ -104,7 +104,7 @@ fn published_names(
     let is_published_here = |(id, service): &(&ServiceId, &ServiceView)| {
         service.published.iter().any(|port| port.mode == PublishMode::Ingress || has_task_here(id))
     };
-    let target = NameTarget { kind: NameKind::Service, addresses: vec![facts.node.data_path_addr] };
+    let target = NameTarget { kind: NameKind::Service, addresses: vec![facts.node.host_address(set)] };
     let published = set.services.iter().filter(is_published_here);
     let names = published.map(|(_, service)| (service.name.to_ascii_lowercase(), target.clone())).collect();
     Some(Zone { network: view.name.to_ascii_lowercase(), exclusive: true, names, ..Zone::default() })

@@ -27,15 +27,8 @@ pub fn is_needed(endpoints: &[TaskEndpoint]) -> bool {
 /// networks. The private network uses the full `path_mtu` as its MTU, because its traffic is not tunnelled.
 pub fn network(task: &LocalTask, path_mtu: u16) -> Option<(Vni, Network)> {
     let (subnet, gateway) = (IpNet::V4(SUBNET), GATEWAY);
-    let network = Network {
-        name: String::new(),
-        subnet,
-        gateway,
-        mtu: path_mtu,
-        internal: false,
-        ingress: false,
-        encrypted: false,
-    };
+    let network =
+        Network { name: String::new(), subnet, gateway, mtu: path_mtu, internal: false, ingress: false };
     is_needed(&task.endpoints).then_some((vni(task.dns_client), network))
 }
 

@@ -1,21 +1,25 @@
-//! Supervises the encryption server (`mesh_encryption`) while the node has an encrypted network, configures its keys,
+//! Supervises the encryption server (`mesh_encryption`) while the node encrypts any traffic, configures its keys,
 //! and rotates this node's key.
 //!
-//! On any failure, the packets of encrypted networks are dropped. Other networks are not affected.
+//! On any failure, the packets that need encryption are dropped. They are never sent in plaintext.
 
 pub mod desired;
 mod key_ring;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use mesh_dataplane::{Dataplane, PathStatuses};
+use mesh_core::encryption::{REPORTED_MAX, Stage};
+use mesh_dataplane::netlink::Netlink;
+use mesh_dataplane::netns::Netns;
+use mesh_dataplane::{Dataplane, PathFault, PathStatuses};
 use mesh_encryption::client::Launch;
-use mesh_encryption::{PeerSettings, PrivateKey, Settings};
+use mesh_encryption::{PeerStatus, PrivateKey, Settings, Status};
 use mesh_helper::client::Supervisor;
+use mesh_identity::tls::NodeIdentity;
 use mesh_process::essential;
 use mesh_rpc::backoff::Backoff;
 use mesh_rpc::clock::now;
@@ -25,8 +29,10 @@ use tokio::time::{sleep, timeout};
 
 use self::desired::DesiredEncryption;
 use self::key_ring::KeyRing;
+pub use self::key_ring::KeyRingFile;
 use crate::handle::Event;
 use crate::node_description::Describer;
+use crate::tunnel_health::TunnelHealth;
 
 const SOCKET: &str = "encryption.sock";
 const KEYS: &str = "encryption.keys";
@@ -40,14 +46,13 @@ const SERVER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which meshd reads the results of the encryption server's probes.
 const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// An error that prevents encrypted networks from sending to other nodes.
+/// An error that prevents this node from sending encrypted traffic to other nodes.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct EncryptionError(#[from] mesh_helper::Error);
 
-/// A map from each peer's address to whether an encryption session with that peer is established. `Err` holds the
-/// reason why encryption is unavailable.
-pub type Sessions = Result<BTreeMap<Ipv4Addr, bool>, EncryptionError>;
+/// The state of the tunnel to each peer, or the reason why encryption is unavailable.
+pub type Sessions = Result<Status, EncryptionError>;
 
 /// The state that the reconciler should put the encryption server in.
 #[derive(Debug, Clone, PartialEq)]
@@ -75,6 +80,7 @@ impl Encryption {
     pub fn start(
         dataplane: &Dataplane,
         run_dir: &Path,
+        keys: &KeyRingFile,
         rotation: Duration,
         describer: &Describer,
         agent: mpsc::UnboundedSender<Event>,
@@ -84,12 +90,14 @@ impl Encryption {
             paths: dataplane.paths(),
             server: Arc::clone(&server),
             control: control.clone(),
-            file: run_dir.join(KEYS),
-            ring: own_keys(run_dir, describer),
+            file: keys.clone(),
+            ring: own_keys(keys, describer),
             describer: describer.clone(),
             rotation,
             agent,
-            dead: BTreeSet::new(),
+            health: TunnelHealth::default(),
+            lost: BTreeMap::new(),
+            held_port: Vec::new(),
         };
         let ((target, targets), (queries, query_receiver)) =
             (watch::channel(Target::Unknown), mpsc::channel(1));
@@ -104,12 +112,14 @@ impl Encryption {
     }
 
     /// Sets the desired encryption settings. `None` stops the encryption server. Call this after the dataplane has
-    /// received the new network configuration.
+    /// received the new network configuration. The node reports its stage only if that configuration `is_applied`.
     ///
     /// If the settings have changed, waits briefly for the server to apply them, so that the first packets of a new
     /// task are not dropped.
-    pub async fn apply(&self, desired: Option<&DesiredEncryption>) {
-        let target = desired.cloned().map_or(Target::Stopped, Target::Encrypt);
+    pub async fn apply(&self, desired: Option<&DesiredEncryption>, is_applied: bool) {
+        let target = desired.cloned().map_or(Target::Stopped, |it| {
+            Target::Encrypt(if is_applied { it } else { DesiredEncryption { stage: Stage::Off, ..it } })
+        });
         if *self.target.borrow() != target {
             self.target.send_replace(target);
             let _ = timeout(SERVER_TIMEOUT, self.sessions()).await;
@@ -143,31 +153,27 @@ fn log_stop(stopped: Result<(), mesh_helper::Error>) {
 ///
 /// Call this before the first session with a manager. Peers close their encryption sessions with a node that advertises
 /// no keys.
-pub fn load_keys(run_dir: &Path, describer: &Describer) {
-    own_keys(run_dir, describer);
+pub fn load_keys(run_dir: &Path, identity: &NodeIdentity, describer: &Describer) -> KeyRingFile {
+    let file = KeyRingFile::open(run_dir.join(KEYS), identity.overlay_keys());
+    own_keys(&file, describer);
+    file
 }
 
-/// Loads this node's key ring from `run_dir`, or generates one if none can be loaded. Saves the key ring and adds its
-/// public keys to the node description.
-fn own_keys(run_dir: &Path, describer: &Describer) -> KeyRing {
-    let file = run_dir.join(KEYS);
-    publish(
-        KeyRing::load(&file).unwrap_or_else(|| KeyRing::default().rotated(rand::random())),
-        &file,
-        describer,
-    )
+/// Loads or generates this node's key ring, saves it, and adds its public keys to the node description.
+fn own_keys(file: &KeyRingFile, describer: &Describer) -> KeyRing {
+    publish(file.load().unwrap_or_else(|| KeyRing::default().rotated(rand::random())), file, describer)
 }
 
-fn publish(ring: KeyRing, file: &Path, describer: &Describer) -> KeyRing {
-    if let Err(error) = ring.store(file) {
-        tracing::warn!(%error, "cannot save the overlay encryption keys; a daemon restart will lose them");
+fn publish(ring: KeyRing, file: &KeyRingFile, describer: &Describer) -> KeyRing {
+    if let Err(error) = file.store(&ring) {
+        tracing::warn!(%error, "cannot save the overlay encryption keys in the run directory");
     }
     let keys = ring.keys.iter().map(PrivateKey::public);
     describer.update(|engine| engine.public_keys = keys.map(|key| key.to_string()).collect());
     ring
 }
 
-/// Stops the encryption server and deletes this node's keys.
+/// Stops the encryption server and deletes this node's keys from the run directory.
 pub async fn clear(run_dir: &Path, describer: &Describer) {
     log_stop(mesh_helper::client::stop(&run_dir.join(SOCKET)).await);
     // Ignore the error, because the key file does not exist if the node never started.
@@ -180,13 +186,16 @@ struct Reconciler {
     paths: watch::Receiver<PathStatuses>,
     server: Arc<Supervisor<Launch>>,
     control: PathBuf,
-    file: PathBuf,
+    file: KeyRingFile,
     ring: KeyRing,
     describer: Describer,
     rotation: Duration,
     agent: mpsc::UnboundedSender<Event>,
-    /// The dead tunnels that the agent knows of.
-    dead: BTreeSet<IpAddr>,
+    /// The results that the agent has last received.
+    health: TunnelHealth,
+    lost: BTreeMap<IpAddr, Instant>,
+    /// The sockets that reserve the encryption port while no server runs.
+    held_port: Vec<UdpSocket>,
 }
 
 impl Reconciler {
@@ -196,9 +205,7 @@ impl Reconciler {
         mut queries: mpsc::Receiver<oneshot::Sender<Sessions>>,
     ) {
         let (mut backoff, mut failed, mut query) = (BACKOFF, false, None::<oneshot::Sender<Sessions>>);
-        let mut port = None;
         loop {
-            port = port.or_else(|| mesh_encryption::hold_port().ok());
             let target = targets.borrow_and_update().clone();
             let sessions = self.reconcile(&target).await;
             match &sessions {
@@ -206,20 +213,19 @@ impl Reconciler {
                 Err(error) if !failed => {
                     tracing::warn!(
                         %error,
-                        "overlay encryption failed; tasks on encrypted networks cannot reach other nodes"
+                        "overlay encryption failed; encrypted traffic cannot reach other nodes"
                     );
                 }
                 Err(_) => {}
             }
             failed = sessions.is_err();
-            let probed = match &target {
-                Target::Encrypt(desired) if !desired.is_legacy && !desired.peers.is_empty() => Some(desired),
-                _ => None,
-            };
-            self.report_dead(probed, &sessions);
+            let desired = if let Target::Encrypt(desired) = &target { Some(desired) } else { None };
+            let probed = probed(desired, &sessions);
+            self.report_health(&probed);
+            self.report_stage(desired.filter(|_| !failed), &probed);
             query.take().map(|query| query.send(sessions));
-            let serves = !failed && matches!(target, Target::Encrypt(_));
-            let wait = if serves && probed.is_some() {
+            let serves = !failed && desired.is_some();
+            let wait = if serves && !probed.is_empty() {
                 Some(STATUS_INTERVAL)
             } else if serves {
                 self.ring.due_in(self.rotation, now())
@@ -229,30 +235,43 @@ impl Reconciler {
             tokio::select! {
                 changed = targets.changed() => if changed.is_err() { return },
                 Some(next) = queries.recv() => query = Some(next),
-                Ok(()) = self.paths.changed(), if serves => {}
+                Ok(()) = self.paths.changed() => {}
                 () = sleep(wait.unwrap_or_default()), if wait.is_some() => {}
             }
         }
     }
 
-    /// Notifies the agent if the set of `probed` peers without a working tunnel has changed.
-    fn report_dead(&mut self, probed: Option<&DesiredEncryption>, sessions: &Sessions) {
-        let is_dead = |peer: &&Ipv4Addr| !sessions.as_ref().is_ok_and(|all| all.get(peer) == Some(&true));
-        let dead = probed
-            .iter()
-            .flat_map(|it| it.peers.keys())
-            .filter(is_dead)
-            .map(|peer| IpAddr::V4(*peer))
-            .collect();
-        if self.dead != dead {
-            self.dead = dead;
-            let _stopped = self.agent.send(Event::DeadTunnels(self.dead.clone()));
+    fn report_health(&mut self, probed: &Status) {
+        let health = TunnelHealth::new(probed, &self.paths.borrow(), &mut self.lost, Instant::now());
+        if self.health != health {
+            self.health = health.clone();
+            let _stopped = self.agent.send(Event::Tunnels(health));
         }
+    }
+
+    /// Reports this node's progress to the leader, which advances the stage (`mesh_core::encryption`).
+    fn report_stage(&self, desired: Option<&DesiredEncryption>, probed: &Status) {
+        let stage = desired.map(|it| it.stage).filter(|stage| *stage != Stage::Off);
+        let replies = |peer: &Ipv4Addr| match self.paths.borrow().get(peer) {
+            _ if stage != Some(Stage::Releasing) => probed.get(peer).is_some_and(PeerStatus::is_up),
+            Some(path) => path.round_trip.is_some() && !path.faults.contains(&PathFault::Checksums),
+            // A node with IPsec cannot check its VXLAN paths.
+            None => {
+                Netns::current().is_ok_and(|it| Netlink::open(&it).is_ok_and(|it| it.has_ipsec_policies()))
+            }
+        };
+        let awaited = desired.iter().flat_map(|it| &it.awaited).copied();
+        let unreachable = awaited.filter(|peer| !replies(peer)).take(REPORTED_MAX).collect();
+        self.describer
+            .update(|engine| (engine.encryption_stage, engine.unreachable_peers) = (stage, unreachable));
     }
 
     async fn reconcile(&mut self, target: &Target) -> Sessions {
         if *target == Target::Stopped {
             log_stop(self.server.stop(self.control.clone()).await);
+            if self.held_port.is_empty() {
+                self.held_port = mesh_encryption::hold_port();
+            }
         }
         let Target::Encrypt(desired) = target else { return Ok(BTreeMap::new()) };
         if let Some(ring) = self.ring.confirmed(&desired.distributed_keys, now()) {
@@ -260,16 +279,27 @@ impl Reconciler {
         } else if self.ring.due_in(self.rotation, now()) == Some(Duration::ZERO) {
             self.ring = publish(self.ring.rotated(rand::random()), &self.file, &self.describer);
         }
-        let launch = Launch::new(self.control.clone(), desired.address);
-        let agreed = self.server.publish(launch, Arc::new(self.settings(desired))).await?;
-        Ok(desired.peers.keys().map(|peer| (*peer, agreed.contains(peer))).collect())
+        let launch = Launch::new(self.control.clone());
+        if !self.held_port.is_empty() {
+            // Release the port after the server has bound it, but before the server expects a datagram.
+            self.server.publish(launch.clone(), Arc::default()).await?;
+            self.held_port.clear();
+        }
+        Ok(self.server.publish(launch, Arc::new(self.settings(desired))).await?)
     }
 
     fn settings(&self, desired: &DesiredEncryption) -> Settings {
-        let mtu = |peer| self.paths.borrow().get(peer).and_then(|path| path.mtu).unwrap_or(desired.mtu);
-        let peers = desired.peers.iter().map(|(peer, keys)| {
-            (*peer, PeerSettings { keys: keys.clone(), mtu: mtu(peer), is_legacy: desired.is_legacy })
-        });
-        Settings { keys: self.ring.keys.clone(), peers: peers.collect() }
+        let mut settings = Settings { keys: self.ring.keys.clone(), ..desired.settings.clone() };
+        for (number, peer) in settings.peers.iter_mut().filter(|(_, peer)| peer.is_legacy) {
+            peer.mtu = self.paths.borrow().get(number).and_then(|path| path.mtu).unwrap_or(peer.mtu);
+        }
+        settings
     }
+}
+
+/// Returns the state of each desired tunnel that has probes. The state is unknown if the server does not report it.
+fn probed(desired: Option<&DesiredEncryption>, sessions: &Sessions) -> Status {
+    let peers = desired.iter().flat_map(|it| &it.settings.peers).filter(|(_, peer)| !peer.is_legacy);
+    let status = |number| sessions.as_ref().ok().and_then(|all| all.get(number)).copied().unwrap_or_default();
+    peers.map(|(number, _)| (*number, status(number))).collect()
 }

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
+use mesh_core::assignment::AssignmentSet;
+use mesh_core::encryption::is_assigned_number;
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::TaskEndpoint;
 use mesh_core::spec::DnsConfig;
@@ -30,6 +32,23 @@ pub struct NodeFacts {
     /// The resolved addresses through which this node joined the cluster, at most 8. They may be the only addresses at
     /// which the node reaches a manager.
     pub manager_addresses: BTreeSet<IpAddr>,
+}
+
+impl NodeFacts {
+    /// Returns the number that the managers have assigned to this node, if its address cannot identify it.
+    pub(crate) fn assigned_number(&self, set: &AssignmentSet) -> Option<IpAddr> {
+        set.peers.get(&self.id).map(|own| own.address).filter(|number| is_assigned_number(*number))
+    }
+
+    /// Returns the value by which other nodes identify this node.
+    pub(crate) fn number(&self, set: &AssignmentSet) -> IpAddr {
+        self.assigned_number(set).unwrap_or(self.data_path_addr)
+    }
+
+    /// Returns the address at which this node's tasks, which have only IPv4, reach the node.
+    pub(crate) fn host_address(&self, set: &AssignmentSet) -> IpAddr {
+        if self.data_path_addr.is_ipv4() { self.data_path_addr } else { self.number(set) }
+    }
 }
 
 /// A task that is attached to this node's network.
@@ -65,8 +84,15 @@ impl LocalTask {
     /// Returns the dataplane's description of one of the task's endpoints.
     pub(crate) fn endpoint(&self, vni: Vni, address: IpAddr, location: Location) -> Endpoint {
         let (service, version, task) = (self.service.clone(), self.spec_version, self.name.clone());
-        Endpoint { vni, address, location, weight: 1, service, version, task }
+        Endpoint { vni, address, location, weight: 1, service, version, task, encrypted: false }
     }
+}
+
+/// One of the two tunnels to the peer with the given number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Tunnel {
+    Vxlan(IpAddr),
+    Encrypted(IpAddr),
 }
 
 /// The state that the agent observes on this node. The agent combines it with the managers' assignments to compute the
@@ -78,8 +104,8 @@ pub struct LocalFacts {
     pub tasks: BTreeMap<TaskId, LocalTask>,
     /// Reachability of other nodes, according to this node's probes.
     pub peers: BTreeMap<NodeId, Reachability>,
-    /// The data path addresses of the peers that do not reply through the encrypted tunnel.
-    pub dead_tunnels: BTreeSet<IpAddr>,
+    /// The tunnels that do not work.
+    pub dead_tunnels: BTreeSet<Tunnel>,
 }
 
 /// First address of 198.18.0.0/15 (RFC 2544), the range for the source addresses of the tasks' DNS queries.

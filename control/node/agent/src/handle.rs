@@ -1,7 +1,6 @@
 //! The channels through which other components send events to the agent and observe its state.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate, ClusterNames, NodeRoleSpec};
@@ -14,6 +13,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::facts::NodeFacts;
 use super::outbox::Outbox;
 use super::task_state_machine::Failure;
+use super::tunnel_health::TunnelHealth;
 
 /// An input to the agent's event loop.
 #[derive(Debug)]
@@ -52,8 +52,8 @@ pub enum Event {
     Node(Box<NodeFacts>),
     /// The results of the node-to-node liveness probes have changed.
     Probed(ProbeResults),
-    /// The set of peers that do not reply through the encrypted tunnel has changed.
-    DeadTunnels(BTreeSet<IpAddr>),
+    /// The results of the checks through the tunnels have changed.
+    Tunnels(TunnelHealth),
     /// A request to stop every service task, and to start no new tasks, because the host is shutting down.
     HostShutdown {
         /// Whether to wait for the other nodes to deregister the tasks, which requires a session with a manager.

@@ -52,8 +52,8 @@ pub fn launch(task: &Task, node: &NodeFacts, set: &AssignmentSet) -> Result<Task
     let files = secret_files::files(set, spec, &env, &context)?;
     let on_host = spec.options.host_network;
     let hostname = spec.hostname.as_ref().map(|text| context.render_hostname(text)).transpose()?;
-    let address = if on_host { Some(node.data_path_addr) } else { own_address(task, set) };
-    let gateway = node.data_path_addr.to_string();
+    let address = if on_host { Some(node.host_address(set)) } else { own_address(task, set) };
+    let gateway = node.host_address(set).to_string();
     Ok(TaskLaunch {
         id: task.id,
         name: task.name(),

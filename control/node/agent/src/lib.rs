@@ -89,6 +89,7 @@ pub mod saved_state;
 mod secret_files;
 pub mod session;
 pub mod task_state_machine;
+mod tunnel_health;
 mod unassigned;
 pub mod volume_reporter;
 mod weights;

@@ -114,11 +114,12 @@ impl Network {
 impl NodeNetwork for Network {
     async fn apply(&self, view: &DesiredNetwork) -> Result<BTreeSet<u32>, NetworkError> {
         let applied = self.dataplane.apply(view.state.clone()).await;
-        self.encryption.apply(view.encryption.as_ref()).await;
         let left_out =
             |report: Report| report.left_out.iter().filter_map(|problem| problem.endpoint).collect();
         let made = applied.map(left_out).map_err(|errors| network_error(&errors));
-        if let Err(NetworkError { endpoints: None, .. }) = &made {
+        let is_applied = !matches!(made, Err(NetworkError { endpoints: None, .. }));
+        self.encryption.apply(view.encryption.as_ref(), is_applied).await;
+        if !is_applied {
             return made;
         }
         // Publish the DNS table even if some tasks could not be connected to the network. DNS then briefly returns

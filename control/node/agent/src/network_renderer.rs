@@ -37,8 +37,8 @@ pub struct NetworkRenderer {
     kept_addresses: Index<ServiceId, (NetworkId, IpAddr)>,
     /// The services that claim each DNS name in a network.
     claims: Index<(NetworkId, String), ServiceId>,
-    /// Endpoint IDs, grouped by node, by network, and by whether the node is down or has left the cluster.
-    locations: Index<(NodeId, NetworkId, bool), EndpointId>,
+    /// Endpoint IDs, grouped by node, by network, by whether the node is away, and by whether they are encrypted.
+    locations: Index<(NodeId, NetworkId, bool, bool), EndpointId>,
     /// A reduced copy of this node's assignments, which shows which nodes have tasks in which networks. The agent uses
     /// it to select the nodes for liveness probes, encryption and reachability reports. The copy has no services, and
     /// only one endpoint for each combination of node and network (each key of `locations`).
@@ -64,7 +64,12 @@ impl NetworkRenderer {
             for (id, view) in changes.endpoints.keys().filter_map(|id| side.endpoints.get_key_value(id)) {
                 dirty.insert(view.service);
                 update(&mut self.endpoints, view.service, *id, present);
-                update(&mut self.locations, (view.node, view.network, view.node_is_away), *id, present);
+                update(
+                    &mut self.locations,
+                    (view.node, view.network, view.node_is_away, view.is_encrypted),
+                    *id,
+                    present,
+                );
             }
             for (key, service) in
                 changes.kept_addresses.keys().filter_map(|key| side.kept_addresses.get_key_value(key))
@@ -91,10 +96,13 @@ impl NetworkRenderer {
         let endpoints = pick(&set.endpoints, self.locations.values().filter_map(BTreeSet::first));
         let old_summary =
             std::mem::replace(&mut self.summary, AssignmentSet { endpoints, ..without_services(set) });
+        let has_same_encryption = (old.settings.encryption, old.role_spec.cluster_version)
+            == (set.settings.encryption, set.role_spec.cluster_version);
         let is_local = |old: &LocalFacts| {
             (&old.node, &old.peers, &old.dead_tunnels) == (&facts.node, &facts.peers, &facts.dead_tunnels)
                 && changes.peers.is_empty()
                 && changes.networks.is_empty()
+                && has_same_encryption
         };
         let Some(old_facts) = old_facts.filter(is_local) else {
             return (None, network(set, &self.summary, facts));
@@ -127,17 +135,19 @@ impl NetworkRenderer {
     }
 }
 
-/// Returns a copy of `set` that contains only the cluster's version and settings, the peers and the networks.
+/// Returns a copy of `set` that contains only the cluster's version and settings, the nodes and the networks.
 fn without_services(set: &AssignmentSet) -> AssignmentSet {
     let (peers, networks) = (Arc::clone(&set.peers), set.networks.clone());
     let mut copy = AssignmentSet { settings: set.settings, peers, networks, ..AssignmentSet::default() };
     copy.role_spec.cluster_version = set.role_spec.cluster_version;
+    copy.managers.clone_from(&set.managers);
     copy
 }
 
 fn network(set: &AssignmentSet, summary: &AssignmentSet, facts: &LocalFacts) -> DesiredNetwork {
     let mut state = desired_state(set, facts);
-    state.probed = desired_state(summary, facts).probed;
+    let whole = desired_state(summary, facts);
+    (state.probed, state.node) = (whole.probed, whole.node);
     state.sort();
     let encryption = DesiredEncryption::of(summary, &facts.node);
     DesiredNetwork { state, names: Arc::new(dns_table(set, facts, 0)), encryption }

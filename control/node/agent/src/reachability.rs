@@ -15,7 +15,8 @@ use mesh_core::id::NodeId;
 use mesh_dataplane::{ProbeResults, Reachability};
 use tokio::sync::{mpsc, watch};
 
-use super::facts::LocalFacts;
+use super::encryption::desired::is_protected;
+use super::facts::{LocalFacts, Tunnel};
 use super::handle::Event;
 
 /// Forwards the results of node-to-node liveness probes to the agent until either channel closes.
@@ -39,11 +40,14 @@ pub(crate) fn is_lost(view: &EndpointView, facts: &LocalFacts) -> bool {
     facts.peers.get(&view.node) == Some(&Reachability::Lost)
 }
 
-/// Returns whether the endpoint's traffic needs an encrypted tunnel that does not work.
+/// Returns whether the endpoint's traffic needs a tunnel that does not work.
 pub(crate) fn has_dead_tunnel(view: &EndpointView, set: &AssignmentSet, facts: &LocalFacts) -> bool {
     !facts.dead_tunnels.is_empty()
-        && set.networks.get(&view.network).is_some_and(|network| network.encrypted)
-        && set.peers.get(&view.node).is_some_and(|peer| facts.dead_tunnels.contains(&peer.address))
+        && set.peers.get(&view.node).is_some_and(|peer| {
+            let is_encrypted = set.settings.encryption.encrypts() || is_protected(set, view);
+            let tunnel = if is_encrypted { Tunnel::Encrypted } else { Tunnel::Vxlan };
+            facts.dead_tunnels.contains(&tunnel(peer.address))
+        })
 }
 
 fn is_reachable(view: &EndpointView, facts: &LocalFacts) -> bool {

@@ -13,21 +13,23 @@ use crate::task_state_machine::EndpointPhase;
 impl Agent {
     fn facts(&self) -> LocalFacts {
         let local = self.tasks.iter().filter_map(|(id, entry)| Some((*id, entry.local(&self.set)?)));
-        let peers = reachability::by_node(&self.set, &self.probed);
+        let probed =
+            if self.set.settings.encryption.encrypts() { &self.tunnels.probed } else { &self.probed };
+        let peers = reachability::by_node(&self.set, probed);
         LocalFacts {
             node: self.node.clone(),
             tasks: local.collect(),
             peers,
-            dead_tunnels: self.dead_tunnels.clone(),
+            dead_tunnels: self.tunnels.dead(&self.probed),
         }
     }
 
     /// Recomputes the desired network configuration. If it has changed, publishes it under a new generation number.
     /// Tasks with a pending change to their network endpoints then wait until that generation has been applied.
     pub(super) fn render(&mut self) {
-        if self.version == 0 && !self.unknown.is_empty() {
+        if self.version == 0 && (!self.unknown.is_empty() || self.node.data_path_addr.is_ipv6()) {
             // The manager has not sent any assignments yet. Keep the network configuration from before the daemon
-            // restarted, so that the existing tasks keep serving.
+            // restarted, so that the existing tasks keep serving. A node without IPv4 also needs its number first.
             return;
         }
         let facts = self.facts();

@@ -1,52 +1,116 @@
-//! Computes this node's settings for encrypted overlay networks from the assignments that the managers send.
+//! Decides which traffic this node encrypts, and computes the tunnels that it needs from the managers' assignments.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use mesh_core::assignment::{AssignmentSet, PeerView};
+use mesh_core::assignment::{AssignmentSet, EndpointView, PeerView};
+use mesh_core::encryption::Stage;
+use mesh_core::id::{NetworkId, NodeId};
 use mesh_core::version::ClusterVersion;
-use mesh_encryption::PublicKey;
+use mesh_dataplane::desired::Encryption;
+use mesh_encryption::{PeerSettings, PublicKey, Settings};
 
-use crate::facts::NodeFacts;
+use crate::facts::{LocalTask, NodeFacts};
 
+/// The cluster version from which the tunnel carries probes and published ports.
 const FRAMING_VERSION: ClusterVersion = 3;
 
-/// The encryption settings of a node that has an encrypted network.
+fn is_encrypted(set: &AssignmentSet, network: NetworkId) -> bool {
+    set.networks.get(&network).is_some_and(|view| view.encrypted)
+}
+
+/// Returns whether an endpoint's traffic must be encrypted even while the cluster's encryption is off.
+pub(crate) fn is_protected(set: &AssignmentSet, view: &EndpointView) -> bool {
+    view.is_encrypted || is_encrypted(set, view.network)
+}
+
+/// Returns [`is_protected`] for a local task's endpoint in `network`, which the managers may no longer list.
+pub(crate) fn is_protected_here(set: &AssignmentSet, task: &LocalTask, network: NetworkId) -> bool {
+    let is_published = set.role_spec.cluster_version >= FRAMING_VERSION
+        && set.networks.get(&network).is_some_and(|view| view.ingress);
+    task.endpoints.iter().any(|it| (is_published || it.network == network) && is_encrypted(set, it.network))
+}
+
+/// Returns the extent to which this node's dataplane encrypts.
+pub(crate) fn level(set: &AssignmentSet) -> Encryption {
+    let is_needed =
+        || set.networks.values().any(|it| it.encrypted) || set.endpoints.values().any(|it| it.is_encrypted);
+    match set.settings.encryption {
+        stage if stage.refuses_plaintext() => Encryption::Required,
+        stage if stage.encrypts() => Encryption::Sent,
+        Stage::Off if !is_needed() => Encryption::Unused,
+        _ => Encryption::Selective,
+    }
+}
+
+/// The tunnels of a node that encrypts some of its traffic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredEncryption {
-    /// This node's data path address.
-    pub address: Ipv4Addr,
-    /// This node's underlay MTU (`NodeFacts::path_mtu`), in bytes. It is used for peers whose path MTU is unknown.
-    pub mtu: u16,
+    /// The encryption server's settings, without this node's keys.
+    pub settings: Settings,
     /// This node's public keys, as the managers currently distribute them.
     pub distributed_keys: Vec<PublicKey>,
-    /// Public keys of the peers that have tasks in this node's encrypted networks, by data path address.
-    pub peers: BTreeMap<Ipv4Addr, Vec<PublicKey>>,
-    /// Whether a node may be too old for probes through the tunnel, and for the other messages of cluster version 3.
-    pub is_legacy: bool,
+    pub stage: Stage,
+    /// The peers that must reply over the next stage's path before this node has completed `stage`.
+    pub awaited: BTreeSet<Ipv4Addr>,
 }
 
 impl DesiredEncryption {
-    /// Returns the settings for `node`, or `None` if it has no encrypted network or its data path address is not IPv4.
+    /// Returns the settings for `node`, or `None` if it encrypts nothing.
     pub fn of(set: &AssignmentSet, node: &NodeFacts) -> Option<Self> {
-        let IpAddr::V4(address) = node.data_path_addr else { return None };
-        set.networks.values().find(|network| network.encrypted)?;
-        let endpoints = set
-            .endpoints
-            .values()
-            .filter(|view| set.networks.get(&view.network).is_some_and(|it| it.encrypted));
-        // Two nodes can have the same address if a machine leaves the cluster and rejoins with a new node ID. Sort live
-        // nodes last, so that a live node's keys overwrite the other node's keys in `peers`.
-        let nodes: BTreeSet<_> = endpoints.map(|view| (!view.node_is_away, view.node)).collect();
-        let peers =
-            nodes.iter().filter_map(|(_, id)| set.peers.get(id)).filter_map(|peer| match peer.address {
-                IpAddr::V4(at) if at != address => Some((at, keys(peer))),
-                _ => None,
-            });
+        if level(set) == Encryption::Unused {
+            return None;
+        }
+        let (stage, peers) = (set.settings.encryption, peers(set, node));
+        let is_relay = |id: &NodeId| stage != Stage::Off && set.managers.contains_key(id);
+        let peer_settings = |(id, peer): &(NodeId, &PeerView)| {
+            let own = if peer.candidates.is_empty() { &[peer.address] } else { &peer.candidates[..] };
+            PeerSettings {
+                keys: keys(peer),
+                mtu: node.path_mtu,
+                is_legacy: set.role_spec.cluster_version < FRAMING_VERSION,
+                candidates: own
+                    .iter()
+                    .chain(node.manager_addresses.iter().filter(|_| is_relay(id)))
+                    .copied()
+                    .collect(),
+            }
+        };
+        let settings = Settings {
+            keys: Vec::new(),
+            peers: peers.iter().map(|(number, peer)| (*number, peer_settings(peer))).collect(),
+            relays: peers.iter().filter(|(_, (id, _))| is_relay(id)).map(|(number, _)| *number).collect(),
+            is_relay: is_relay(&node.id),
+            source: (stage == Stage::Off).then_some(node.data_path_addr),
+        };
+        let awaited = peers.iter().filter(|(_, (_, peer))| stage.tests_paths() && !peer.is_away);
         let distributed_keys = set.peers.get(&node.id).map(keys).unwrap_or_default();
-        let is_legacy = set.role_spec.cluster_version < FRAMING_VERSION;
-        Some(Self { address, mtu: node.path_mtu, distributed_keys, peers: peers.collect(), is_legacy })
+        Some(Self {
+            settings,
+            distributed_keys,
+            stage,
+            awaited: awaited.map(|(number, _)| *number).collect(),
+        })
     }
+}
+
+/// Returns the nodes with which `node` may exchange encrypted traffic, by number.
+fn peers<'a>(set: &'a AssignmentSet, node: &NodeFacts) -> BTreeMap<Ipv4Addr, (NodeId, &'a PeerView)> {
+    let protected = set.endpoints.values().filter(|view| is_protected(set, view));
+    // Every node forwards published ports.
+    let needs_all = set.settings.encryption != Stage::Off
+        || set.endpoints.values().any(|view| view.is_encrypted && view.node == node.id);
+    let mut is_away: BTreeMap<_, _> =
+        set.peers.iter().filter(|_| needs_all).map(|(id, peer)| (*id, peer.is_away)).collect();
+    is_away.extend(protected.map(|view| (view.node, view.node_is_away)));
+    // Two nodes can have the same number if a machine rejoins with a new node ID. The live node must come last.
+    let nodes: BTreeSet<_> = is_away.into_iter().map(|(id, is_away)| (!is_away, id)).collect();
+    let views = nodes.into_iter().filter_map(|(_, id)| Some((id, set.peers.get(&id)?)));
+    let numbered = views.filter_map(|(id, peer)| match peer.address {
+        IpAddr::V4(number) if id != node.id && number != node.number(set) => Some((number, (id, peer))),
+        _ => None,
+    });
+    numbered.collect()
 }
 
 fn keys(peer: &PeerView) -> Vec<PublicKey> {

@@ -1,14 +1,14 @@
-//! This node's private keys for encrypted networks. They are stored in the run directory, which is normally a tmpfs, so
-//! they survive a daemon restart but not a reboot.
+//! This node's private keys for its tunnel.
 
 use std::io;
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use mesh_core::time::Timestamp;
 use mesh_encryption::{PrivateKey, PublicKey};
 use mesh_identity::files::write_private;
 use minicbor::{Decode, Encode};
+use tokio::sync::watch;
 
 /// This node's current and previous private key.
 #[derive(Debug, Default, Encode, Decode)]
@@ -21,21 +21,49 @@ pub struct KeyRing {
     distributed_since: Option<Timestamp>,
 }
 
+/// The storage of the node's key ring. Clones share the same state.
+///
+/// Each change is written at once to the run directory, which is normally a tmpfs. The daemon stores a second copy with
+/// the node's identity in the background, so the keys survive a reboot and a slow disk delays nothing.
+#[derive(Clone)]
+pub struct KeyRingFile {
+    path: PathBuf,
+    encoded: watch::Sender<Vec<u8>>,
+}
+
+impl KeyRingFile {
+    /// Reads the file at `path`. Uses the copy from the node's identity, `persisted`, if the file is missing or invalid.
+    pub(super) fn open(path: PathBuf, persisted: Vec<u8>) -> Self {
+        let encoded = match std::fs::read(&path) {
+            Ok(bytes) if mesh_encoding::decode::<KeyRing>(&bytes).is_ok() => bytes,
+            Ok(_) => {
+                tracing::error!(path = %path.display(), "the overlay encryption keys are corrupt; replacing the file");
+                persisted
+            }
+            Err(_) => persisted,
+        };
+        Self { path, encoded: watch::Sender::new(encoded) }
+    }
+
+    /// Returns the latest key ring, or `None` if the node has none yet.
+    pub(super) fn load(&self) -> Option<KeyRing> {
+        mesh_encoding::decode(&self.encoded.borrow()).ok()
+    }
+
+    /// Replaces the key ring. Fails if the file cannot be written, but notifies the subscribers even then.
+    pub(super) fn store(&self, ring: &KeyRing) -> io::Result<()> {
+        let encoded = mesh_encoding::encode(ring);
+        self.encoded.send_replace(encoded.clone());
+        write_private(&self.path, &encoded)
+    }
+
+    /// Subscribes to the encoded key ring.
+    pub fn watch(&self) -> watch::Receiver<Vec<u8>> {
+        self.encoded.subscribe()
+    }
+}
+
 impl KeyRing {
-    /// Reads a key ring. Returns `None` if the file is missing, unreadable or invalid.
-    pub fn load(path: &Path) -> Option<Self> {
-        let ring = mesh_encoding::decode(&std::fs::read(path).ok()?).ok();
-        if ring.is_none() {
-            tracing::error!(path = %path.display(), "the overlay encryption keys are corrupt; generating a new key");
-        }
-        ring
-    }
-
-    /// Replaces the file at `path` with this key ring. Fails if it cannot be written.
-    pub fn store(&self, path: &Path) -> io::Result<()> {
-        write_private(path, &mesh_encoding::encode(self))
-    }
-
     /// Returns a key ring with a new key that is generated from `random`. The current key becomes the previous key.
     pub fn rotated(&self, random: [u8; 32]) -> Self {
         Self {

@@ -1,0 +1,59 @@
+//! Decides from the checks through the VXLAN and encrypted tunnels which peers should get no new connections.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use mesh_dataplane::{PathFault, PathStatuses, ProbeResults, Reachability};
+use mesh_encryption::{Liveness, Status};
+
+use crate::facts::Tunnel;
+
+/// Time for which a lost peer that replies again does not count as reachable. It may have rebooted without its tasks.
+const HOLD_DOWN: Duration = Duration::from_secs(10);
+
+/// The results of the checks that travel through the tunnels.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TunnelHealth {
+    dead: BTreeSet<Tunnel>,
+    /// The peers that have answered no check at all, perhaps because they had not yet learned of this node.
+    silent: BTreeSet<IpAddr>,
+    /// The results that replace the plaintext probes while all traffic is encrypted.
+    pub(crate) probed: ProbeResults,
+}
+
+impl TunnelHealth {
+    /// Summarises the checks. `lost` holds the time at which each peer was last seen to be lost, and is updated.
+    pub(crate) fn new(
+        encrypted: &Status,
+        vxlan: &PathStatuses,
+        lost: &mut BTreeMap<IpAddr, Instant>,
+        now: Instant,
+    ) -> Self {
+        let mut health = Self::default();
+        lost.retain(|_, at| now - *at < HOLD_DOWN);
+        for (peer, status) in encrypted.iter().map(|(peer, status)| (IpAddr::V4(*peer), status)) {
+            health.dead.extend((!status.is_up()).then_some(Tunnel::Encrypted(peer)));
+            if status.liveness == Liveness::Lost {
+                lost.insert(peer, now);
+                health.probed.insert(peer, Reachability::Lost);
+            } else if status.is_up() && !lost.contains_key(&peer) {
+                health.probed.insert(peer, Reachability::Reachable);
+            }
+        }
+        for (peer, status) in vxlan.iter().filter(|(_, status)| status.mtu.is_none()) {
+            match status.faults[..] {
+                [PathFault::Tunnel { .. }] => health.dead.insert(Tunnel::Vxlan((*peer).into())),
+                [PathFault::Tunnel { .. }, ..] => health.silent.insert((*peer).into()),
+                _ => continue,
+            };
+        }
+        health
+    }
+
+    /// Returns the tunnels to avoid. `probed` are the results of the plaintext probes, which are more recent.
+    pub(crate) fn dead(&self, probed: &ProbeResults) -> BTreeSet<Tunnel> {
+        let silent = self.silent.iter().filter(|peer| !probed.contains_key(peer)).copied();
+        silent.map(Tunnel::Vxlan).chain(self.dead.iter().copied()).collect()
+    }
+}
