@@ -66,3 +66,32 @@ fn one_of_three_managers_recovers_from_address_change() {
     lab.fault(&["start", "n2"]);
     wait_at(&lab, 2, 112);
 }
+
+#[test]
+fn worker_follows_manager_name_when_advertised_address_is_unreachable() {
+    let lab = Lab::up("byname", 2);
+    lab.ctl_on(2, &["swarm", "leave"]).ok();
+    lab.must("node rm --force n2");
+    let point_name_at = |host: u8| {
+        run(&lab, 1, &format!("ip address add 192.0.2.{host}/24 dev eth0"));
+        run(&lab, 2, &format!("echo 192.0.2.{host} manager.test > /run/hosts"));
+    };
+    point_name_at(121);
+    run(&lab, 2, "mount --bind /run/hosts /etc/hosts");
+    let rule = "ip daddr 192.0.2.11 tcp dport 2377 drop";
+    run(
+        &lab,
+        2,
+        &format!("nft 'table ip f {{ chain o {{ type filter hook output priority 0; {rule}; }}; }}'"),
+    );
+    let token = lab.must("swarm join-token -q worker");
+    lab.ctl_on(2, &["swarm", "join", "--token", token.trim(), "manager.test"]).ok();
+    lab.fault(&["kill", "n2"]);
+    lab.fault(&["start", "n2"]);
+    create_web(&lab);
+    point_name_at(122);
+    run(&lab, 1, "ip address del 192.0.2.121/24 dev eth0");
+    // The rotation ends only after n2 has opened a session and renewed its certificate.
+    lab.must("swarm ca --rotate");
+    lab.wait_node_status(2, "ready");
+}

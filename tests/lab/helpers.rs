@@ -109,6 +109,11 @@ fn helpers_survive_meshd_and_are_replaced_after_crash_or_hang() {
     let (lab, mut pids) = (&worker.lab, worker.serving(&[]));
     lab.fault(&["kill", "n2"]);
     assert_eq!(worker.serving(&[]), pids);
+    // The standby process replaces the encryption server while meshd is down.
+    for _ in 0..2 {
+        kill(pids[1], Signal::SIGKILL).unwrap();
+        pids = worker.serving(&pids[1..]);
+    }
     lab.fault(&["start", "n2"]);
     let adoptions = || String::from_utf8_lossy(&lab.log(2)).matches("origin=Adopted").count();
     lab.wait("meshd to adopt both helpers", || (adoptions() == 2).then_some(()));
