@@ -125,6 +125,7 @@ test-full: test test-upgrade test-clients test-traffic test-encryption test-dash
 	@MESH_RUNTIME=docker $(AS_ROOT) $(TEST) --test lab
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored compose_directories::
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored stack_build::
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture sites:: sites_guide
 	@for mode in MESH_LAB_XDP=generic MESH_INGRESS_REPLY=direct; do \
 	    echo "==> running the network tests with $$mode"; \
 	    env -u MESH_LONG "$$mode" $(AS_ROOT) $(TEST) --test lab -- $(NETWORK_TESTS); done

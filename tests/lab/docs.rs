@@ -111,6 +111,14 @@ fn commands_in_lab_tutorial_succeed() {
 }
 
 #[test]
+#[ignore = "slow; `make test-full` runs it"]
+fn lab_commands_in_sites_guide_succeed() {
+    let (lab, dir) = (Lab::reserve("sitepage"), tempfile::tempdir().unwrap());
+    let script = script("docs/guides/sites.md", Some("Try it in the lab"));
+    assert!(shell(&lab, dir.path(), &script).contains("client=192.0.2.200:"));
+}
+
+#[test]
 fn secret_can_be_migrated_from_real_swarm_as_documented() {
     const PAGE: &str = "docs/getting-started/migrating-from-swarm.md";
     let (lab, dir) = (Lab::native("migrate"), tempfile::tempdir().unwrap());

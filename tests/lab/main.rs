@@ -81,6 +81,7 @@ mod service_options;
 mod services;
 mod sessions;
 mod signals;
+mod sites;
 mod stack;
 mod stack_build;
 mod stack_traffic;
