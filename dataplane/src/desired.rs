@@ -49,7 +49,7 @@ pub struct DesiredState {
     /// does not count as a node's until it has echoed a probe.
     #[serde(default)]
     pub unproven_peers: BTreeSet<IpAddr>,
-    /// All addresses that the other nodes report. They matter only for `guarded`.
+    /// The interface and NAT addresses of all nodes, including this node. They matter only for `guarded`.
     #[serde(default)]
     pub peer_addresses: BTreeSet<Ipv4Addr>,
     /// Peers that receive liveness probes from this node. These are the peers that run tasks to which this node may

@@ -40,8 +40,12 @@ pub fn desired_state(set: &AssignmentSet, facts: &LocalFacts) -> DesiredState {
         node: local_node(set, facts),
         peers: others.values().copied().collect(),
         unproven_peers: others.values().filter(|address| !proven.contains(address)).copied().collect(),
-        guarded: guarded(set, &others),
-        peer_addresses: peers.flat_map(|peer| &peer.addresses).copied().collect(),
+        guarded: guarded(set, &others, facts.node.id),
+        peer_addresses: peers
+            .chain(set.peers.get(&facts.node.id))
+            .flat_map(|peer| &peer.addresses)
+            .copied()
+            .collect(),
         probed: probed.filter_map(|view| others.get(&view.node)).copied().collect(),
         networks: networks(set, facts),
         kept_addresses: kept_addresses(set, facts, &backends),
@@ -246,10 +250,11 @@ fn published(
     ports.collect()
 }
 
-/// Returns the public ports that services with `mesh.allow` publish on the nodes `others`.
-fn guarded(set: &AssignmentSet, others: &BTreeMap<NodeId, IpAddr>) -> Vec<GuardedPort> {
+/// Returns the public ports that services with `mesh.allow` publish on the nodes `others` and `own`. A task can reach its
+/// own node from outside through the public address of a NAT (hairpinning, RFC 4787 section 6).
+fn guarded(set: &AssignmentSet, others: &BTreeMap<NodeId, IpAddr>, own: NodeId) -> Vec<GuardedPort> {
     let mut nodes = BTreeMap::<ServiceId, BTreeSet<NodeId>>::new();
-    for view in set.endpoints.values().filter(|view| others.contains_key(&view.node)) {
+    for view in set.endpoints.values().filter(|view| view.node == own || others.contains_key(&view.node)) {
         nodes.entry(view.service).or_default().insert(view.node);
     }
     let addresses = |service: &ServiceId| {

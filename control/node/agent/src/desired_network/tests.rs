@@ -91,7 +91,11 @@ fn host_mode_port_is_guarded_only_on_nodes_with_tasks() {
     let peers = std::sync::Arc::make_mut(&mut set.peers);
     peers.get_mut(&NodeId::from_bits(samples::THERE)).unwrap().addresses = vec![[9, 9, 9, 9].into()];
     peers.insert(NodeId::from_bits(99), PeerView::at([192, 0, 2, 99].into()));
-    assert_eq!(guarded(&set), [Some([[9, 9, 9, 9].into(), [192, 0, 2, 12].into()].into())]);
+    let behind_nat =
+        PeerView { addresses: vec![[8, 8, 8, 8].into()], ..PeerView::at([192, 0, 2, 11].into()) };
+    peers.insert(samples::facts().node.id, behind_nat);
+    let expected = [[8, 8, 8, 8], [9, 9, 9, 9], [192, 0, 2, 11], [192, 0, 2, 12]];
+    assert_eq!(guarded(&set), [Some(expected.map(std::net::Ipv4Addr::from).into())]);
 }
 
 #[test]
