@@ -6,7 +6,7 @@ use aya_ebpf::bindings::{BPF_FIB_LOOKUP_SKIP_NEIGH, bpf_fib_lookup as FibLookup}
 use aya_ebpf::helpers::{bpf_fib_lookup, bpf_jiffies64, bpf_redirect, bpf_redirect_neigh};
 use mesh_abi::{Be32, cache::NextHop, map::NEXT_HOPS_LEN};
 
-use crate::maps::{GENERATION, NEXT_HOPS};
+use crate::maps::{CONFIG, NEXT_HOPS};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, random};
 use crate::shared::{Shared, store};
@@ -28,10 +28,10 @@ pub fn cache_period() -> u32 {
     (unsafe { bpf_jiffies64() } >> 8) as u32
 }
 
-/// Returns a value that changes with the cache period, and when the daemon changes a map, as it does for a new uplink.
+/// Returns a value that changes with the cache period, and when the tunnel's uplink is replaced.
 #[inline(always)]
 fn stamp() -> u32 {
-    cache_period().wrapping_add(GENERATION.get(0).map_or(0, |generation| *generation))
+    cache_period().wrapping_add(CONFIG.get(0).map_or(0, |config| config.uplink_ifindex))
 }
 
 /// Returns the next hop for packets from `source` to the destination `address`. If the route cache has no current
