@@ -40,6 +40,8 @@ pub enum Load {
     Stream,
     /// Bursts of small UDP datagrams.
     Datagrams,
+    /// One outstanding request on each of [`BURST`] TCP connections.
+    Concurrent,
 }
 
 impl Load {
@@ -47,6 +49,7 @@ impl Load {
         match self {
             Self::Requests => "TCP requests",
             Self::Connections => "TCP connections",
+            Self::Concurrent => "TCP requests on 32 connections",
             Self::Stream => "TCP stream",
             Self::Datagrams => "UDP datagrams",
         }
@@ -57,7 +60,7 @@ impl Load {
     pub fn show(self, rate: f64) -> String {
         match self {
             Self::Requests | Self::Connections => format!("{rate:.0}/s"),
-            Self::Datagrams => format!("{:.0}/s", rate * f64::from(BURST)),
+            Self::Datagrams | Self::Concurrent => format!("{:.0}/s", rate * f64::from(BURST)),
             Self::Stream => format!("{:.1} Gbit/s", rate * f64::from(BURST) * 1_048_576e-9),
         }
     }
@@ -96,6 +99,14 @@ impl NetPath {
                     (1..=BURST)
                         .try_for_each(|sent| socket.send(&[u8::from(sent == BURST); SMALL]).map(drop))
                         .and_then(|()| socket.recv(&mut [0]))
+                })
+            }
+            Load::Concurrent => {
+                let connect = |_| TcpStream::connect(self.to).and_then(|it| round_trip(&it).map(|()| it));
+                let streams: Vec<_> = (0..BURST).map(connect).collect::<Result<_, _>>()?;
+                rate(|| {
+                    streams.iter().try_for_each(|mut stream| stream.write_all(&request))?;
+                    streams.iter().try_for_each(|mut stream| stream.read_exact(&mut [0; SMALL]))
                 })
             }
             Load::Requests | Load::Stream => {
@@ -150,7 +161,8 @@ pub fn rates(paths: &[&NetPath], load: Load) -> Result<Vec<Throughput>, BenchErr
     Ok((0..paths.len()).map(reached).collect())
 }
 
-/// Starts TCP and UDP servers for all workloads in `netns`. The TCP server handles one connection at a time.
+/// Starts TCP and UDP servers for all workloads in `netns`. The TCP server handles one connection at a time,
+/// except for [`Load::Concurrent`].
 pub fn serve(netns: &Netns) -> Result<(), BenchError> {
     let listener = netns.run(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, TARGET)))??;
     let socket = netns.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, TARGET)))??;
@@ -173,6 +185,12 @@ fn handle_connection(mut stream: TcpStream, bulk: &mut [u8]) -> io::Result<()> {
         (0..if request[0] == Load::Stream as u8 { BURST } else { 0 })
             .try_for_each(|_| stream.read_exact(bulk))?;
         stream.write_all(RESPONSE)?;
+        if request[0] == Load::Concurrent as u8 {
+            std::thread::spawn(move || {
+                while stream.read_exact(&mut request).and_then(|()| stream.write_all(RESPONSE)).is_ok() {}
+            });
+            break;
+        }
     }
     Ok(())
 }

@@ -61,7 +61,7 @@ const PARTS: [Part; 18] = [
     ("dataplane: throughput vs plain routing", "others (× without mesh)", traffic::versus_routing),
     ("dataplane: foreign traffic", "", traffic::foreign),
     ("dataplane: traffic metrics", "", traffic::metrics),
-    ("dataplane: encrypted overlay", "", traffic::encrypted),
+    ("dataplane: encrypted overlay", "wireguard-go", traffic::encrypted),
     ("dataplane: network policy with 10,000 rules", "nftables", policy::many),
     ("dataplane: XDP with 10,000 published ports", "", packets::xdp_with_many_ports),
     ("dataplane: verifier complexity", "", packets::verifier),

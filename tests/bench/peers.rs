@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use mesh_dataplane::netlink::{Netlink, Veth, VethEnd};
 use mesh_dataplane::netns::Netns;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use super::BenchError;
 use super::load::{Load, NetPath, serve};
@@ -80,13 +82,16 @@ pub struct Peer {
     pub path: NetPath,
     /// Time from the start of the load balancer until it served requests.
     pub loaded_in: Duration,
-    process: Option<Child>,
+    processes: Vec<Child>,
     nodes: (World, Routed),
 }
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        let _ = self.process.as_mut().map(|process| (process.kill(), process.wait()));
+        for process in &mut self.processes {
+            // `SIGTERM` lets the process remove its files.
+            let _ = (kill(Pid::from_raw(process.id().cast_signed()), Signal::SIGTERM), process.wait());
+        }
     }
 }
 
@@ -109,7 +114,7 @@ impl Peer {
             name: "without mesh",
             path: path(&routed).clone(),
             loaded_in: Duration::ZERO,
-            process: None,
+            processes: Vec::new(),
             nodes: (world, routed),
         })
     }
@@ -150,7 +155,7 @@ impl Peer {
         let (world, words, begun) = (&peer.nodes.0, command.split(' ').collect::<Vec<_>>(), Instant::now());
         let start =
             || Command::new(words[0]).args(&words[1..]).current_dir(&folder).stderr(Stdio::null()).spawn();
-        let process = peer.process.insert(world.nodes[0].netns.run(start)??);
+        let process = peer.processes.push_mut(world.nodes[0].netns.run(start)??);
         (peer.name, peer.path) = (name, NetPath::new(&world.client, world.nodes[0].address, PUBLISHED));
         while let Err(error) = peer.path.drive(Load::Requests) {
             if process.try_wait()?.is_some_and(|status| !status.success()) || begun.elapsed().as_secs() > 120
@@ -160,6 +165,25 @@ impl Peer {
             std::thread::sleep(Duration::from_millis(20));
             peer.loaded_in = begun.elapsed();
         }
+        Ok(peer)
+    }
+
+    /// Routes the traffic between the two nodes through wireguard-go.
+    pub async fn wireguard_go() -> Result<Self, BenchError> {
+        let mut peer = Self::bare(|routed| &routed.across).await?;
+        let (world, routed) = &peer.nodes;
+        for (own, node) in world.nodes.iter().enumerate() {
+            let (other, device) = (1 - own, format!("wg{own}-{}", std::process::id()));
+            let start = || Command::new("wireguard-go").args(["-f", &device]).stderr(Stdio::null()).spawn();
+            peer.processes.push(node.netns.run(start)??);
+            shell(&node.netns, &format!("key() {{ printf %016d $1 $1 | base64; }}
+                for try in $(seq 100); do [ -S /run/wireguard/{device}.sock ] || sleep 0.1; done
+                key {own} | wg set {device} private-key /dev/stdin listen-port 51820 peer $(key {other} | wg pubkey) \
+                    endpoint {}:51820 allowed-ips 0.0.0.0/0
+                ip link set {device} up; ip route replace 10.2.{other}.0/24 dev {device}", world.nodes[other].address))?;
+            shell(&routed.behind[own], "ip link set eth0 mtu 1420")?;
+        }
+        peer.name = "wireguard-go";
         Ok(peer)
     }
 

@@ -141,18 +141,34 @@ pub fn metrics(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     })
 }
 
-/// Measures an encrypted overlay network relative to an unencrypted one. Both nodes share all CPUs.
+/// Measures the CPU time of the client, the server and both ends of the tunnel, relative to the plaintext overlay.
 pub fn encrypted(rows: &mut Vec<Row>) -> Result<(), BenchError> {
-    tokio::runtime::Runtime::new()?.block_on(async {
+    on_one_cpu(async {
         let mut worlds = [World::with_service(2, 1).await, World::with_service(2, 1).await];
         let tunnels = worlds[1].encrypt().await;
         tunnels[0].configure(&worlds[1].keys(0, &[1], &[2]));
         tunnels[1].configure(&worlds[1].keys(1, &[2], &[1]));
         worlds.iter().try_for_each(|world| serve(&world.task(1).netns))?;
         let [off, on] = worlds.each_ref().map(|world| NetPath::new(&world.task(2).netns, VIP, TARGET));
-        let bare = Peer::bare(|routed| &routed.across).await?;
-        for load in TCP {
-            rows.extend(feature_cost([&bare.path, &off, &on], load, "", "× unencrypted", 0.5)?);
+        let peer = Peer::wireguard_go().await.inspect_err(|error| println!("skipping wireguard-go: {error}"));
+        let paths: Vec<_> = [&off, &on].into_iter().chain(peer.iter().map(|peer| &peer.path)).collect();
+        for (load, target) in
+            [(Load::Concurrent, 1.7), (Load::Requests, 5.0), (Load::Connections, 3.9), (Load::Stream, 8.4)]
+        {
+            let reached = rates(&paths, load)?;
+            let other = reached.get(2).map(|it| format!("{:.2}", it.ratio.recip())).unwrap_or_default();
+            let row = Row::new(
+                load.name(),
+                &other,
+                reached[1].ratio.recip(),
+                "× plaintext CPU",
+                Target::AtMost(target),
+            );
+            rows.push(row.with(&format!(
+                "{} against {}",
+                load.show(reached[1].rate),
+                load.show(reached[0].rate)
+            )));
         }
         Ok(())
     })
