@@ -4,6 +4,7 @@ use std::io::Read;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use mesh_dataplane::desired::{Encryption, Method};
 use socket2::Socket;
 
 use crate::traffic::{NO_REPLY_TIMEOUT, frames, ping, raw, tcp, tcp_server, udp, udp_echo, udp_server};
@@ -61,8 +62,10 @@ async fn encrypted_network_sends_no_plaintext_and_drops_traffic_without_keys() {
 async fn replayed_and_plaintext_packets_are_dropped() {
     let mut world = world().await;
     let (wire, socket) = (frames(&world.switch, "n1"), udp(&world.task(2).netns, (VIP, TARGET)));
-    // Disable checksum offload, so that the captured frames have valid checksums when they are replayed.
-    shell(&world.nodes[0].netns, "ethtool -K eth0 tx off").unwrap();
+    // Disable offloads, so that the captured frames are valid when they are replayed.
+    for node in &world.nodes {
+        shell(&node.netns, "ethtool -K eth0 tx off tx-udp-segmentation off").unwrap();
+    }
     udp_echo(&socket, "in clear").unwrap();
     let tunnels = world.encrypt().await;
     tunnels[0].configure(&world.keys(0, &[1], &[2]));
@@ -73,6 +76,32 @@ async fn replayed_and_plaintext_packets_are_dropped() {
     }
     udp_echo(&socket, "expect no duplicate reply before this one").unwrap();
     assert_eq!(world.nodes[1].drops("unencrypted").await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn published_hop_neither_sends_nor_accepts_plaintext() {
+    for level in [Encryption::Selective, Encryption::Required] {
+        let mut world = world().await;
+        let (wire, port) = (frames(&world.switch, "n1"), (world.nodes[1].address, PUBLISHED));
+        let (socket, mut connection) = (udp(&world.client, port), tcp(&world.client, port).unwrap());
+        udp_echo(&socket, SECRET).unwrap();
+        let plaintext = captured(&wire);
+        assert!(contains_secret(&plaintext));
+        (world.encryption, world.published[0].balancing.method) = (level, Some(Method::Maglev));
+        let tunnels = world.encrypt().await;
+        tunnels[0].configure(&world.keys(0, &[1], &[2]));
+        tunnels[1].configure(&world.keys(1, &[2], &[1]));
+        for times in [1, 1, 1, 300] {
+            udp_echo(&socket, &SECRET.repeat(times)).unwrap();
+        }
+        assert!(!contains_secret(&captured(&wire)));
+        let request = plaintext.iter().find(|frame| contains_secret(std::slice::from_ref(frame))).unwrap();
+        wire.send(request).unwrap();
+        udp_echo(&socket, "expect no duplicate reply before this one").unwrap();
+        assert_eq!(world.nodes[0].drops("unencrypted").await, 1);
+        assert!(connection.echo(1_000_000).unwrap());
+        assert!(tcp(&world.client, port).unwrap().echo(1_000_000).unwrap());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

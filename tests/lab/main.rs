@@ -89,6 +89,7 @@ mod stacks;
 mod state_files;
 mod team;
 mod traffic;
+mod tunnel_floods;
 mod tutorials;
 mod unauthenticated;
 mod updates;

@@ -6,14 +6,14 @@ use std::time::Duration;
 use mesh_abi::addressing::{INGRESS_VNI, reply_mac};
 use mesh_abi::balancing::{HASH, LOOPBACK_ONLY};
 use mesh_abi::conntrack::{TCP, UDP};
-use mesh_abi::net::Frontend;
+use mesh_abi::net::{ENCRYPTED, Endpoint, Frontend};
 use mesh_abi::program::{UPLINK_INGRESS, UPLINK_XDP};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::packet::{ACK, FIN, RST, SYN, checksum, tcp, udp};
 use crate::run::{Context, Output, test_run};
-use crate::world::{At, BOB, NEIGHBOUR, NODE, RIA, UPLINK, World, ip, stay_on_one_cpu};
+use crate::world::{At, BOB, NEIGHBOUR, NODE, PEER, RIA, UPLINK, World, ip, stay_on_one_cpu};
 
 const XDP_PASS: i32 = 2;
 const XDP_TX: i32 = 3;
@@ -83,6 +83,21 @@ fn loopback_only_port_is_not_served_on_an_uplink() {
         assert!(is_forwarded(name, HASH), "{name}");
         assert!(!is_forwarded(name, HASH | LOOPBACK_ONLY), "{name}");
     }
+}
+
+#[test]
+fn xdp_does_not_forward_to_encrypted_backend() {
+    let mut world = World::new();
+    world.publish(8080, 80, TCP, &[RIA]);
+    world.change_ports(|port| Frontend { flags: HASH, ..port });
+    let (.., frame) = At::Uplink.frame(&tcp(&format!("{NEIGHBOUR}:40000"), &format!("{NODE}:8080"), SYN));
+    let is_forwarded = |world: &mut World, name| {
+        let context = Context { ifindex: UPLINK, xdp: name == UPLINK_XDP, ..Context::default() };
+        world.run(Some(name), context, &frame).bytes != frame
+    };
+    assert!(is_forwarded(&mut world, UPLINK_INGRESS) && is_forwarded(&mut world, UPLINK_XDP));
+    world.endpoint(Endpoint { id: RIA, node: ip(PEER), flags: ENCRYPTED, ..Endpoint::default() });
+    assert!(!is_forwarded(&mut world, UPLINK_XDP));
 }
 
 #[test]

@@ -91,7 +91,7 @@ impl Tunnels {
                     for _ in 0..TURN {
                         let Some((hop, datagrams)) = wire.receive(&mut input) else { break };
                         datagrams.for_each(|datagram| {
-                            _ = router.receive(hop, datagram, &mut output, now, &mut deliver)
+                            _ = router.receive(hop, datagram, &mut output, now, &mut deliver);
                         });
                     }
                 }

@@ -74,7 +74,8 @@ impl Wire {
     /// The kernel then queues datagrams with the tag on one socket, and all others on the other socket. A flood from a
     /// machine that cannot see the tunnel's traffic therefore displaces neither data nor handshake responses.
     pub fn bind_second() -> io::Result<(Self, u32)> {
-        let (wire, random) = (Self::bind()?, rand::random::<u32>());
+        // The tag is never 0, which is the most likely value in a flood.
+        let (wire, random) = (Self::bind()?, rand::random_range(!TAG_MASK + 1..=u32::MAX));
         // Classic BPF (`Documentation/networking/filter.rst`). The little-endian receiver index is at offset 8 of a
         // handshake response, whose type is 2, and otherwise at offset 4.
         let mut program = [
@@ -123,7 +124,7 @@ impl Wire {
             Ok(_) | Err(Errno::EAGAIN) => {}
             // The interface or route may not support `UDP_SEGMENT`.
             Err(_) if batch.is_some() => {
-                datagrams.chunks(size).for_each(|one| self.send(to, source, one, size))
+                datagrams.chunks(size).for_each(|one| self.send(to, source, one, size));
             }
             // The node may have lost the source address.
             Err(_) => drop(self.0.send_to(datagrams, to)),
@@ -150,7 +151,7 @@ impl Wire {
             match control {
                 ControlMessageOwned::UdpGroSegments(segment) => size = segment.try_into().ok()?,
                 ControlMessageOwned::Ipv4PacketInfo(info) => {
-                    local = Some(info.ipi_addr.s_addr.to_ne_bytes().into())
+                    local = Some(info.ipi_addr.s_addr.to_ne_bytes().into());
                 }
                 ControlMessageOwned::Ipv6PacketInfo(info) => {
                     local = Some(IpAddr::from(info.ipi6_addr.s6_addr).to_canonical());

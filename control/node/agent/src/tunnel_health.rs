@@ -57,3 +57,45 @@ impl TunnelHealth {
         silent.map(Tunnel::Vxlan).chain(self.dead.iter().copied()).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use mesh_dataplane::PathStatus;
+    use mesh_encryption::PeerStatus;
+
+    use super::*;
+
+    const PEER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 12);
+
+    #[test]
+    fn encrypted_peer_is_avoided_unless_it_replies() {
+        let (mut lost, start) = (BTreeMap::new(), Instant::now());
+        for (seconds, liveness, is_avoided, reachability) in [
+            (0, Liveness::Unknown, true, None),
+            (1, Liveness::Up, false, Some(Reachability::Reachable)),
+            (2, Liveness::Lost, true, Some(Reachability::Lost)),
+            (3, Liveness::Up, false, None),
+            (12, Liveness::Up, false, Some(Reachability::Reachable)),
+        ] {
+            let status = [(PEER, PeerStatus { liveness, ..PeerStatus::default() })].into();
+            let health =
+                TunnelHealth::new(&status, &[].into(), &mut lost, start + Duration::from_secs(seconds));
+            assert_eq!(health.dead(&[].into()).contains(&Tunnel::Encrypted(PEER.into())), is_avoided);
+            assert_eq!(health.probed.into_values().next(), reachability);
+        }
+    }
+
+    #[test]
+    fn plaintext_peer_that_never_answered_is_avoided() {
+        let is_avoided = |faults: &[PathFault], is_probed: bool| {
+            let paths = [(PEER, PathStatus { faults: faults.to_vec(), ..PathStatus::default() })].into();
+            let probed = is_probed.then_some((PEER.into(), Reachability::Reachable)).into_iter().collect();
+            !TunnelHealth::new(&[].into(), &paths, &mut [].into(), Instant::now()).dead(&probed).is_empty()
+        };
+        let faults = [PathFault::Tunnel { port: 4789 }, PathFault::Probes];
+        assert!(is_avoided(&faults, false) && is_avoided(&faults[..1], true));
+        assert!(!is_avoided(&faults, true) && !is_avoided(&faults[1..], false));
+    }
+}
