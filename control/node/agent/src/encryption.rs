@@ -112,13 +112,14 @@ impl Encryption {
     }
 
     /// Sets the desired encryption settings. `None` stops the encryption server. Call this after the dataplane has
-    /// received the new network configuration. The node reports its stage only if that configuration `is_applied`.
+    /// received the new network configuration. The node reports a new stage only if that configuration `is_applied`.
     ///
     /// If the settings have changed, waits briefly for the server to apply them, so that the first packets of a new
     /// task are not dropped.
     pub async fn apply(&self, desired: Option<&DesiredEncryption>, is_applied: bool) {
+        let stage = if let Target::Encrypt(old) = &*self.target.borrow() { old.stage } else { Stage::Off };
         let target = desired.cloned().map_or(Target::Stopped, |it| {
-            Target::Encrypt(if is_applied { it } else { DesiredEncryption { stage: Stage::Off, ..it } })
+            Target::Encrypt(if is_applied { it } else { DesiredEncryption { stage, ..it } })
         });
         if *self.target.borrow() != target {
             self.target.send_replace(target);
@@ -222,7 +223,7 @@ impl Reconciler {
             let desired = if let Target::Encrypt(desired) = &target { Some(desired) } else { None };
             let probed = probed(desired, &sessions);
             self.report_health(&probed);
-            self.report_stage(desired.filter(|_| !failed), &probed);
+            self.report_stage(desired.filter(|it| !failed || it.stage != Stage::Preparing), &probed);
             query.take().map(|query| query.send(sessions));
             let serves = !failed && desired.is_some();
             let wait = if serves && !probed.is_empty() {
