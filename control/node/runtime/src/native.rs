@@ -307,9 +307,14 @@ impl Runtime for NativeRuntime {
             if let Ok(entry) = inner.tasks.running(task) {
                 entry.kill(|signal| inner.signal(task, signal)).await?;
             }
-            inner.tasks.remove(task);
             locked(&inner.pending).remove(&task);
-            blocking(move || inner.provisioner.remove(task)).await
+            blocking(move || {
+                // A volume move would take a record without a table entry for an unknown container, and fail.
+                let _retried_below = inner.provisioner.task_dir(task).remove_record();
+                inner.tasks.remove(task);
+                inner.provisioner.remove(task)
+            })
+            .await
         };
         self.inner.tasks.exclusive(task, remove).await
     }
