@@ -335,7 +335,7 @@ fn traffic_recovers_from_path_changes() {
 
 #[test]
 #[ignore = "prints measurements; `make test-full` runs it"]
-fn streams_complete_over_lossy_link() {
+fn streams_complete_over_lossy_and_slow_links() {
     const STREAMS: usize = 8;
     const BYTES: usize = 4 << 20;
     let sites = Sites::start("lossy", &[Home]);
@@ -364,4 +364,12 @@ fn streams_complete_over_lossy_link() {
     };
     let share = 100.0 * counter("RetransSegs") / counter("OutSegs");
     println!("retransmitted at 1% loss and a round trip of 50 ms (aim: 1.5%): {share:.2}%");
+
+    // A slow link delivers the segments of a frame one at a time, and n1 must forward each to the client.
+    lab.fault(&["link", "n2", "--delay", "10ms", "--rate", "8mbit"]);
+    let start = Instant::now();
+    assert_eq!(lab.client(|| get(on(1, port(2)), "/bytes?n=4000000")).unwrap().chars().count(), 4_000_000);
+    println!("published port behind a link of 8 Mbit/s: {:.1} Mbit/s", 32.0 / start.elapsed().as_secs_f64());
+    let links = lab.lab(&["exec", "n1", "--", "ip", "-j", "-s", "link", "show", "eth0"]).ok();
+    assert_eq!(links.parse::<serde_json::Value>().unwrap()[0]["stats64"]["tx"]["dropped"], 0);
 }

@@ -25,6 +25,7 @@ const UNSPLITTABLE: u8 = 0x26;
 
 /// Constants of `virtio_net_hdr` (Virtio 1.2, section 5.1.6), whose numbers are in host byte order on a TAP device.
 const NEEDS_CSUM: u8 = 1;
+const GSO_NONE: u8 = 0;
 const GSO_TCPV4: u8 = 1;
 const GSO_ECN: u8 = 0x80;
 
@@ -117,6 +118,10 @@ impl Run {
         if !self.is_last {
             frame[TCP_FLAGS] &= !(FIN | PSH);
         }
+        // The kernel can drop a frame that requests segmentation but has only one segment, when it forwards the frame.
+        if usize::from(data) <= segment_size(frame) {
+            frame[1] = GSO_NONE;
+        }
         let sequence = u32::from_be_bytes(field(frame, TCP_HEADER + 4)).wrapping_add(self.start.into());
         let [old_length, ip_sum] = [IP + 2, IP + 10].map(|at| u16::from_be_bytes(field(frame, at)));
         let tcp_sum = !checksum::finish(checksum::pseudo(
@@ -126,7 +131,7 @@ impl Run {
             length - 20,
         ));
         let mut set = |at: usize, bytes: &[u8]| frame[at..][..bytes.len()].copy_from_slice(bytes);
-        // The kernel rejects a `hdr_len` that exceeds the frame. It clears the offload of a single segment itself.
+        // The kernel rejects a `hdr_len` that exceeds the frame.
         set(2, &(14 + (length - data)).to_ne_bytes());
         set(IP + 2, &length.to_be_bytes());
         set(IP + 10, &checksum::replace(ip_sum, old_length, length).to_be_bytes());
@@ -180,5 +185,8 @@ mod tests {
         assert_eq!(receive(&[0, 1, 2, 3, 4]), [&whole[..]]);
         assert_eq!(receive(&[0, 1, 3, 4]), [&head[..], &tail]);
         assert_eq!(receive(&[3, 4, 0, 1]), [tail, head]);
+        let mut single = frame(999, 0, &data[1000..2000]);
+        single[1] = GSO_NONE;
+        assert_eq!(receive(&[1]), [single]);
     }
 }
