@@ -187,7 +187,7 @@ fn restart_tunnel(lab: &Lab, node: u8) {
 }
 
 #[test]
-#[ignore = "takes three minutes; run `make test-encryption`"]
+#[ignore = "takes five minutes; run `make test-encryption`"]
 fn example_stack_is_never_readable_between_nodes() {
     let lab = rotating("wiretap", "4");
     lab.ctl_on(4, &["swarm", "leave"]).ok();

@@ -39,3 +39,31 @@ fn doctor_reports_blocked_ports_and_unreachable_nodes() {
         lab.ctl_on(2, &["doctor"]).stderr.contains(":2377").then_some(())
     });
 }
+
+#[test]
+fn doctor_reports_stuck_switch_and_relayed_paths() {
+    let lab = Lab::up("relayed", 3);
+    let block = |filter: &str| {
+        let rules = format!(
+            "flush ruleset; table inet f {{ chain i {{ type filter hook input priority 0; {filter} drop; }}; }}"
+        );
+        lab.lab(&["exec", "n3", "--", "nft", &rules]).ok();
+    };
+    let wait = |code, path: &str, finding: &str| {
+        lab.wait(&format!("doctor to show {path:?} and {finding:?}"), || {
+            let ran = lab.ctl(&["doctor", "--format", "{{.From}} {{.Path}} {{.Encrypted}}"]);
+            let is_shown = ran.code == code && ran.stdout.contains(path) && ran.stderr.contains(finding);
+            (is_shown && !ran.stderr.contains("4789")).then_some(())
+        });
+    };
+    block("udp dport 7946");
+    std::thread::scope(|scope| {
+        scope.spawn(|| lab.must("swarm update --encryption on"));
+        wait(1, "n2 direct partly", "has not finished (stage preparing); n1 gets no reply from n3");
+        block("ip saddr 192.0.2.12");
+    });
+    wait(0, "n2 relayed via n1 yes", "allow or forward 7946/udp");
+    block("meta l4proto udp");
+    wait(1, "n2 unreachable yes", "n1 to n3 (192.0.2.13): no response through the encrypted tunnel");
+    assert_eq!(lab.must("node ls --format {{.Path}}"), "-\ndirect\nunreachable\n");
+}
