@@ -29,6 +29,9 @@ use crate::{cgroup, process};
 /// Timeout for a new emulator to create its devices and its socket.
 const START_DEADLINE: Duration = Duration::from_secs(30);
 
+/// Length of each TAP device's queue, in frames. The default of 1,000 adds loss while the emulator waits for a CPU.
+const TAP_QUEUE: u32 = 32_768;
+
 /// Maximum number of frames that the emulator reads from one device before it serves the other device.
 const BATCH: usize = 64;
 
@@ -69,6 +72,7 @@ pub async fn apply(
         netlink.set_up(&bridge, true).await?;
         for (tap, controller) in tap_names(node).iter().zip([&bridge, BRIDGE]) {
             netlink.set_mtu(tap, mtu.into()).await?;
+            netlink.set_queue_length(tap, TAP_QUEUE).await?;
             netlink.set_up(tap, true).await?;
             netlink.set_controller(tap, Some(controller)).await?;
         }

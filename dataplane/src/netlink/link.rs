@@ -225,6 +225,12 @@ impl Netlink {
         self.change(name, "set the MTU of", |message| message.mtu(mtu)).await
     }
 
+    /// Sets the length of a link's transmit queue, in packets.
+    pub async fn set_queue_length(&self, name: &str, packets: u32) -> Result<(), NetlinkError> {
+        let length = LinkAttribute::TxQueueLen(packets);
+        self.change(name, "set the queue length of", |message| message.append_extra_attribute(length)).await
+    }
+
     /// Sets the MAC address of a link.
     pub async fn set_mac(&self, name: &str, mac: Mac) -> Result<(), NetlinkError> {
         self.change(name, "set the MAC address of", |message| message.address(mac.0.to_vec())).await
