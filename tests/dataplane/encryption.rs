@@ -82,7 +82,7 @@ async fn replayed_and_plaintext_packets_are_dropped() {
 async fn published_hop_neither_sends_nor_accepts_plaintext() {
     for level in [Encryption::Selective, Encryption::Required] {
         let mut world = world().await;
-        let (wire, port) = (frames(&world.switch, "n1"), (world.nodes[1].address, PUBLISHED));
+        let (wire, port) = (frames(&world.switch, "n0"), (world.nodes[1].address, PUBLISHED));
         let (socket, mut connection) = (udp(&world.client, port), tcp(&world.client, port).unwrap());
         udp_echo(&socket, SECRET).unwrap();
         let plaintext = captured(&wire);

@@ -19,8 +19,11 @@ use crate::protocol::{Settings, Status};
 use crate::router::Router;
 use crate::wire::Wire;
 
-/// Maximum number of frames or batches of datagrams that one source may have processed in a turn of the event loop.
+/// Maximum number of frames of each kind that are encrypted in a turn of the event loop.
 const TURN: usize = 32;
+
+/// Number of datagrams after which a socket's turn ends.
+const DATAGRAMS_PER_TURN: usize = 128;
 
 /// Maximum number of published-port frames that wait for a later turn.
 const MAX_DEFERRED: usize = 512;
@@ -47,6 +50,8 @@ pub struct Tunnels {
     device: File,
     wires: [Wire; 2],
     router: Mutex<Router>,
+    /// The lock that a thread holds while it waits for `router`. A busy event loop would otherwise always win.
+    turnstile: Mutex<()>,
     pub(crate) progress: Progress,
 }
 
@@ -58,7 +63,13 @@ impl Tunnels {
 
     pub(crate) fn new(device: File, first: Wire, (second, random): (Wire, u32)) -> Self {
         let router = Router::new(random, Instant::now()).into();
-        Self { device, wires: [first, second], router, progress: Progress::default() }
+        Self {
+            device,
+            wires: [first, second],
+            router,
+            turnstile: Mutex::default(),
+            progress: Progress::default(),
+        }
     }
 
     /// Applies `settings` and returns the state of each tunnel.
@@ -88,11 +99,14 @@ impl Tunnels {
             self.progress.step(|| {
                 let (router, now) = (&mut *self.router(), Instant::now());
                 for (wire, _) in self.wires.iter().zip(has_datagrams).filter(|(_, is_ready)| *is_ready) {
-                    for _ in 0..TURN {
-                        let Some((hop, datagrams)) = wire.receive(&mut input) else { break };
-                        datagrams.for_each(|datagram| {
-                            _ = router.receive(hop, datagram, &mut output, now, &mut deliver);
-                        });
+                    let mut received = 0;
+                    while received < DATAGRAMS_PER_TURN
+                        && let Some((hop, datagrams)) = wire.receive(&mut input)
+                    {
+                        received += datagrams.len().max(1);
+                        for datagram in datagrams {
+                            router.receive(hop, datagram, &mut output, now, &mut deliver);
+                        }
                     }
                 }
                 if has_frames || !deferred.is_empty() {
@@ -147,6 +161,7 @@ impl Tunnels {
     }
 
     fn router(&self) -> MutexGuard<'_, Router> {
+        let _next = self.turnstile.lock();
         self.router.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

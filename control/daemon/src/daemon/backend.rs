@@ -49,7 +49,7 @@ use crate::manager_lifecycle::ManagerPhase;
 use crate::runtime_choice::NodeRuntime;
 
 /// Maximum time for which a hung encryption server delays `node ls`.
-const SESSIONS_TIMEOUT: Duration = Duration::from_millis(500);
+const SESSIONS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum time for which an API request waits for this node's promotion to complete.
 const PROMOTION_WAIT: Duration = Duration::from_secs(3);
