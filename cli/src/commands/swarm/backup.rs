@@ -130,13 +130,14 @@ pub async fn restore(args: RestoreArgs, client: &Client, output: &mut Output) ->
         client.http().upload(Method::POST, "/mesh/v1/restore", backup.with_prefix(line)).await?;
     let counts = [(services, "service"), (networks, "network"), (secrets, "secret"), (configs, "config")];
     output.line(&format!(
-        "Swarm restored: current node ({node_id}) is now its only manager.\n Restored: {}\n\n\
+        "Swarm restored: current node ({node_id}) is now its only manager.\n Restored: {}\n Encryption between nodes: {}, as in the backup\n\n\
          Workers reconnect by themselves. If `meshctl node ls` still shows a worker as Unknown after 30 seconds,\n\
          run the following command on that worker within 5 minutes to keep its tasks:\n\n    {}\n\n\
          Restore the volumes that `meshctl volume ls --cluster` shows as unreachable. Then remove the nodes that\n\
          are permanently lost with `meshctl node rm --force`, and add more managers.\n\
          Store the key from `meshctl swarm backup-key` again, because the restore may have reverted it.",
         counts.map(|(count, noun)| plural(count, noun)).join(", "),
+        client.swarm().await?.encryption.stage,
         join_command(client, false).await?,
     ))?;
     if client.unlock_key().await?.is_empty() {
