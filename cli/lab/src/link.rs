@@ -30,7 +30,7 @@ use crate::{cgroup, process};
 const START_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Length of each TAP device's queue, in frames. The default of 1,000 adds loss while the emulator waits for a CPU.
-const TAP_QUEUE: u32 = 32_768;
+const TAP_QUEUE: u32 = 16_384;
 
 /// Maximum number of frames that the emulator reads from one device before it serves the other device.
 const BATCH: usize = 64;
