@@ -28,6 +28,9 @@ const PROBES_WHEN_OVERDUE: usize = 4;
 /// Number of rounds between searches for a better route, while the route is relayed and while it is direct.
 const SEARCH_ROUNDS: (u32, u32) = (4, 20);
 
+/// The difference between round-trip times that counts as noise.
+const MARGIN: Duration = Duration::from_millis(2);
+
 /// Maximum number of routes that are remembered without being configured.
 const MAX_LEARNED: usize = 8;
 /// Number of unanswered searches after which a learned route is forgotten.
@@ -72,9 +75,13 @@ impl Candidate {
         matches!(self.hop.route(), Route::Relayed(_))
     }
 
-    /// Returns whether this route is worth a switch from `current`, which reorders packets.
-    fn beats(&self, current: &Self) -> bool {
-        let with_margin = self.round_trip.map(|time| time + time / 4 + Duration::from_millis(2));
+    /// Returns whether this route is worth a switch from `current`, which reorders packets. The `preferred` route only
+    /// has to be about as fast.
+    fn beats(&self, current: &Self, preferred: Option<Route>) -> bool {
+        let is_preferred = preferred == Some(self.hop.route());
+        let with_margin = self.round_trip.map(|time| {
+            if is_preferred { time.saturating_sub(MARGIN / 2) } else { time + time / 4 + MARGIN }
+        });
         (self.is_relayed(), with_margin) < (current.is_relayed(), current.round_trip)
     }
 }
@@ -97,6 +104,7 @@ pub struct Path {
     pub is_legacy: bool,
     /// The routes, of which the first is in use.
     candidates: Vec<Candidate>,
+    preferred: Option<Route>,
     last_id: u16,
     round: u32,
     /// Number of rounds since the last decrypted packet.
@@ -112,8 +120,9 @@ pub struct Path {
 }
 
 impl Path {
-    /// Replaces the configured routes.
+    /// Replaces the configured routes, of which the first is preferred.
     pub fn configure(&mut self, hops: &[Hop]) {
+        self.preferred = hops.first().map(|hop| hop.route());
         self.candidates.iter_mut().for_each(|known| known.is_configured = false);
         for &hop in hops {
             match self.find(hop.route()) {
@@ -181,7 +190,9 @@ impl Path {
         if index == 0 {
             self.confirmed[0] = self.confirmed[0].max(probe.size);
             self.mtu = self.mtu.max(Some(probe.size).filter(|size| *size >= MTU_MIN));
-        } else if !self.candidates[0].works() || self.candidates[index].beats(&self.candidates[0]) {
+        } else if !self.candidates[0].works()
+            || self.candidates[index].beats(&self.candidates[0], self.preferred)
+        {
             self.switch(index);
         }
     }
@@ -347,6 +358,16 @@ mod tests {
                 |route, _| Some(times[routes.iter().position(|it| *it == route)?]).filter(|it| *it > 0);
             assert_eq!(run(&mut path, rounds, time).route, Some(routes[best].route()), "{times:?}");
         }
+    }
+
+    #[test]
+    fn traffic_returns_to_preferred_route() {
+        let mut path = path(&[direct(1), direct(2)]);
+        assert_eq!(
+            run(&mut path, 2, |hop, _| (hop == direct(2)).then_some(1)).route,
+            Some(direct(2).route())
+        );
+        assert_eq!(run(&mut path, 20, |_, _| Some(1)).route, Some(direct(1).route()));
     }
 
     #[test]

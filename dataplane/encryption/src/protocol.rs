@@ -50,7 +50,7 @@ pub struct PeerSettings {
     /// Whether the peer may predate cluster version 3, and so understand only frames that are sent in pieces.
     #[n(2)]
     pub is_legacy: bool,
-    /// The addresses at which the peer may be reachable.
+    /// The addresses at which the peer may be reachable. The first wins among equally fast addresses.
     #[n(3)]
     pub candidates: Vec<IpAddr>,
 }
