@@ -15,6 +15,7 @@ mod lifetimes;
 mod links;
 mod masquerade;
 mod names;
+mod offload;
 mod ownership;
 mod path_checks;
 mod paths;
