@@ -22,6 +22,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use self::pieces::Reassembler;
 use self::segments::Run;
+pub(crate) use self::segments::has_safe_offloads;
 
 /// Bytes that `WireGuard` adds to each message: message type, receiver index, counter and authentication tag.
 pub const WIREGUARD_OVERHEAD: usize = 32;

@@ -130,6 +130,7 @@ impl Path {
                 None => self.add(hop, true),
             }
         }
+        self.keep_learned(MAX_LEARNED);
     }
 
     fn find(&self, route: Route) -> Option<usize> {
@@ -147,13 +148,19 @@ impl Path {
         });
     }
 
+    /// Forgets the oldest routes that are neither configured nor in use, until `limit` such routes remain.
+    fn keep_learned(&mut self, limit: usize) {
+        while let Some(index) =
+            (1..self.candidates.len()).rev().filter(|index| !self.candidates[*index].is_configured).nth(limit)
+        {
+            self.candidates.remove(index);
+        }
+    }
+
     /// Adds a route to probe, unless it is known. Returns its index.
     pub fn learn(&mut self, hop: Hop) -> usize {
         self.find(hop.route()).unwrap_or_else(|| {
-            let learned = (1..self.candidates.len()).filter(|index| !self.candidates[*index].is_configured);
-            if let Some(oldest) = learned.rev().nth(MAX_LEARNED - 1) {
-                self.candidates.remove(oldest);
-            }
+            self.keep_learned(MAX_LEARNED - 1);
             self.add(hop, false);
             self.candidates.len() - 1
         })

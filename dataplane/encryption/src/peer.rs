@@ -176,7 +176,9 @@ impl Peer {
                 return None;
             }
             // If the peer's clock has stepped back, only this node can start the handshake.
-            (Packet::HandshakeInit(_), TunnResult::Err(WireGuardError::WrongTai64nTimestamp)) => {
+            (Packet::HandshakeInit(_), TunnResult::Err(WireGuardError::WrongTai64nTimestamp))
+                if self.path.is_quiet() =>
+            {
                 self.path.learn(hop);
                 return None;
             }

@@ -16,7 +16,7 @@ use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::noise::{Packet, Tunn, TunnResult};
 use mesh_abi::encryption::ENCRYPTION_PORT;
 
-use crate::framing::Control;
+use crate::framing::{Control, has_safe_offloads};
 use crate::keys::{PrivateKey, PublicKey};
 use crate::outbox::{Hop, Outbox};
 use crate::peer::{Pair, Peer};
@@ -27,7 +27,20 @@ const NUMBER: Range<usize> = 12..16;
 
 /// Rate limit for handshakes, per second. Above this rate, a peer that starts a handshake must prove its source address
 /// with a `WireGuard` cookie.
-const HANDSHAKE_RATE_LIMIT: u64 = 1000;
+const HANDSHAKE_RATE_LIMIT: u64 = 100;
+
+/// Maximum number of handshake messages per round from one address or peer, and of initiations from all addresses.
+/// Each message costs several X25519 operations on the thread that forwards the traffic.
+const HANDSHAKES_PER_ROUND: (u32, u32) = (32, 128);
+
+/// A party whose handshake messages are counted.
+#[derive(PartialEq, Eq, Hash)]
+enum Account {
+    Initiator(IpAddr),
+    AllInitiators,
+    /// Responses are counted separately, so this node's own handshakes succeed during a flood.
+    Responder(Ipv4Addr),
+}
 
 /// The bits that all receiver indexes of one process share. Their random value is called the tag. The next 12 bits
 /// identify a key pair, and boringtun uses the last 8 bits.
@@ -50,6 +63,8 @@ pub struct Router {
     owners: HashMap<u32, Ipv4Addr>,
     /// The peers that may hold data back until [`Self::end_turn`].
     active: Vec<Ipv4Addr>,
+    /// The number of handshake messages in this round.
+    handshakes: HashMap<Account, u32>,
     random: u32,
     last_pair: u32,
     started: Instant,
@@ -61,8 +76,20 @@ pub struct Router {
 impl Router {
     /// Creates a router without peers. `random` provides the bits of [`TAG_MASK`].
     pub fn new(random: u32, now: Instant) -> Self {
-        let (settings, keys, peers, owners, active, outbox, wrapped) = Default::default();
-        Self { settings, keys, peers, owners, active, random, last_pair: 0, started: now, outbox, wrapped }
+        let (settings, keys, peers, owners, active, handshakes, outbox, wrapped) = Default::default();
+        Self {
+            settings,
+            keys,
+            peers,
+            owners,
+            active,
+            handshakes,
+            random,
+            last_pair: 0,
+            started: now,
+            outbox,
+            wrapped,
+        }
     }
 
     /// Applies `settings`. A session is kept if both of its keys are still configured.
@@ -76,6 +103,7 @@ impl Router {
             LocalKey { private: private.clone(), public, limiter }
         };
         (self.settings, self.keys) = (settings.clone(), settings.keys.iter().map(local).collect());
+        self.handshakes.clear();
         self.peers.retain(|number, _| settings.peers.contains_key(number));
         for (number, wanted) in &settings.peers {
             let peer = self.peers.entry(*number).or_insert_with(|| Peer::new(self.random.into()));
@@ -116,6 +144,7 @@ impl Router {
     /// Runs the timers and sends the probes. Call this once per [`crate::path::ROUND`].
     pub fn tick(&mut self, now: Instant) {
         self.keys.iter().for_each(|key| key.limiter.reset_count());
+        self.handshakes.clear();
         let (clock, mut sought) = (self.clock(now), Vec::new());
         for (number, peer) in &mut self.peers {
             peer.probe(&mut self.outbox, clock);
@@ -201,7 +230,12 @@ impl Router {
     fn identify(&mut self, hop: Hop, datagram: &[u8]) -> Option<u32> {
         let initiation = match Tunn::parse_incoming_packet(datagram).ok()? {
             Packet::PacketData(packet) => return Some(packet.receiver_idx >> 8),
-            Packet::HandshakeResponse(packet) => return Some(packet.receiver_idx >> 8),
+            Packet::HandshakeResponse(packet) => {
+                let index = packet.receiver_idx >> 8;
+                return self
+                    .charge(Account::Responder(*self.owners.get(&index)?), HANDSHAKES_PER_ROUND.0)
+                    .map(|()| index);
+            }
             Packet::PacketCookieReply(packet) => return Some(packet.receiver_idx >> 8),
             Packet::HandshakeInit(packet) => packet,
         };
@@ -209,7 +243,7 @@ impl Router {
             Hop::Direct { remote, .. } => remote.ip(),
             Hop::Relayed { peer, .. } => peer.into(),
         };
-        let own = self.keys.iter().find(|key| {
+        let own = self.keys.iter().position(|key| {
             match key.limiter.verify_packet(Some(address), datagram, &mut [0; 64]) {
                 Err(TunnResult::WriteToNetwork(cookie)) => {
                     self.outbox.push(hop, cookie);
@@ -218,9 +252,18 @@ impl Router {
                 verified => verified.is_ok(),
             }
         })?;
+        self.charge(Account::Initiator(address), HANDSHAKES_PER_ROUND.0)?;
+        self.charge(Account::AllInitiators, HANDSHAKES_PER_ROUND.1)?;
+        let own = &self.keys[own];
         let sender = parse_handshake_anon(&own.private.secret(), &own.public.0.into(), &initiation).ok()?;
         let keys = (own.public, PublicKey(sender.peer_static_public));
         self.peers.values().flat_map(|peer| &peer.pairs).find(|pair| pair.keys == keys).map(|pair| pair.index)
+    }
+
+    /// Counts a handshake message. Returns `None` if `account` has reached `limit`.
+    fn charge(&mut self, account: Account, limit: u32) -> Option<()> {
+        let count = self.handshakes.entry(account).or_default();
+        (*count < limit).then(|| *count += 1)
     }
 
     /// Releases the small frames and the TCP segments that have been collected. Call this before waiting for input.
@@ -265,7 +308,9 @@ fn send_directly(peer: Option<&mut Peer>, control: &Control, outbox: &mut Outbox
 
 /// Delivers a frame with the number of its authenticated sender, whatever number the sender has written.
 fn attribute(from: Ipv4Addr, frame: &mut [u8], deliver: &mut impl FnMut(&[u8])) {
-    if let Some(number) = frame.get_mut(NUMBER) {
+    if has_safe_offloads(frame)
+        && let Some(number) = frame.get_mut(NUMBER)
+    {
         number.copy_from_slice(&from.octets());
         deliver(frame);
     }

@@ -77,11 +77,12 @@ impl Wire {
         // The tag is never 0, which is the most likely value in a flood.
         let (wire, random) = (Self::bind()?, rand::random_range(!TAG_MASK + 1..=u32::MAX));
         // Classic BPF (`Documentation/networking/filter.rst`). The little-endian receiver index is at offset 8 of a
-        // handshake response, whose type is 2, and otherwise at offset 4.
+        // handshake response, whose type is 2, and otherwise at offset 4. An initiation, of type 1, has none.
         let mut program = [
             (0x80, 0, 0, 0),                                // ld len
-            (0x35, 0, 8, 12),                               // jge #12, else other
+            (0x35, 0, 9, 12),                               // jge #12, else other
             (0x30, 0, 0, 0),                                // ldb [0]
+            (0x15, 7, 0, 1),                                // jeq #1, other
             (0x15, 0, 2, 2),                                // jeq #2
             (0x20, 0, 0, 8),                                // ld [8]
             (0x05, 0, 0, 1),                                // ja

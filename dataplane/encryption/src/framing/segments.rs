@@ -29,6 +29,20 @@ const GSO_NONE: u8 = 0;
 const GSO_TCPV4: u8 = 1;
 const GSO_ECN: u8 = 0x80;
 
+/// Minimum segment size that a peer may request, in bytes. Linux uses at least an MSS of 48, including options.
+const SEGMENT_MIN: usize = 32;
+
+/// Returns whether the kernel may perform the offloads that a peer requests in `frame`. A misplaced checksum would
+/// overwrite headers after the eBPF programs have checked them, and tiny segments would multiply the packets.
+pub fn has_safe_offloads(frame: &[u8]) -> bool {
+    let Some(fixed) = frame.first_chunk::<TCP_HEADER>() else { return false };
+    let [start, offset] = [6, 8].map(|at| usize::from(u16::from_ne_bytes(field(fixed, at))));
+    // The checksum's start counts from the Ethernet header. It is further back if a task runs a tunnel of its own.
+    let checksum_field = if fixed[IP + 9] == TCP { 16 } else { 6 };
+    (fixed[0] & NEEDS_CSUM == 0 || (start >= 14 + 20 && offset >= checksum_field))
+        && (fixed[1] == GSO_NONE || segment_size(fixed) >= SEGMENT_MIN)
+}
+
 /// Returns the headers and the payload of a frame, or `None` unless it uses TCP segmentation offload.
 fn parse(frame: &[u8]) -> Option<(&[u8], &[u8])> {
     let fixed = frame.first_chunk::<{ TCP_HEADER + 20 }>()?;

@@ -159,11 +159,35 @@ fn node_with_old_handshake_timestamps_reconnects_from_new_address() {
     // The restarted node never ticks, so its only initiation is one with a timestamp that node 0 has seen.
     (network.routers[1], network.addresses[1]) = (network.router(1), "192.0.2.99:99".parse().unwrap());
     network.routers[1].transmit(|_, _, _, _| ());
-    network.inject(0, network.addresses[1], &old);
-    for _ in 0..6 {
+    for _ in 0..8 {
+        network.inject(0, network.addresses[1], &old);
         network.now += ROUND;
         network.routers[0].tick(network.now);
         network.settle();
     }
     assert_eq!(network.route(0, 1), Some(Route::Direct(network.addresses[1])));
+}
+
+#[test]
+fn frames_with_unsafe_offloads_are_dropped() {
+    let mut network = Network::new(&[]);
+    // The numbers are the segment size, and the start and offset of the checksum.
+    for (numbers, is_safe) in
+        [([1400, 34, 16], true), ([1, 34, 16], false), ([1400, 34, 2], false), ([1400, 14, 16], false)]
+    {
+        let offloads = [&[1, 1, 0, 0][..], &numbers.map(u16::to_ne_bytes).concat()].concat();
+        network.routers[1].send(&[&offloads, &frame(2)[10..]].concat(), network.now);
+        network.settle();
+        assert_eq!(network.delivered.pop().is_some(), is_safe, "{numbers:?}");
+    }
+}
+
+#[test]
+fn handshake_flood_is_limited_per_address() {
+    let Network { mut routers, captured, addresses, .. } = Network::new(&[]);
+    let (_, initiation) = captured.iter().find(|(to, datagram)| *to == 0 && datagram[0] == 1).unwrap();
+    let mut accepted = |from: SocketAddr, sent| {
+        (0..sent).filter_map(|_| routers[0].identify(from.into(), initiation)).count()
+    };
+    assert_eq!([accepted("203.0.113.66:1".parse().unwrap(), 50), accepted(addresses[1], 1)], [32, 1]);
 }
