@@ -1,10 +1,22 @@
 //! Tests that encrypted networks never fall back to plaintext.
 
+use mesh_abi::addressing::{INGRESS_VNI, reply_mac};
+use mesh_abi::balancing::ENCRYPTED_ONLY;
+use mesh_abi::conntrack::UDP;
 use mesh_abi::drop::DropReason;
-use mesh_abi::net::{ENCRYPTED, Endpoint};
+use mesh_abi::net::{ENCRYPTED, Endpoint, Frontend};
 
 use crate::packet::{ping, syn, udp};
-use crate::world::{ANN_IF, BLUE, PEER, RIA, World, ip};
+use crate::world::{ANN_IF, BLUE, NEIGHBOUR, NODE, PEER, RIA, World, ip};
+
+#[test]
+fn encrypted_port_drops_plaintext_reply_without_flow() {
+    let mut world = World::new();
+    world.publish(8080, 80, UDP, &[RIA]);
+    world.change_ports(|port| Frontend { flags: ENCRYPTED_ONLY, ..port });
+    let reply = udp(&format!("{NODE}:8080"), &format!("{NEIGHBOUR}:40000")).dmac(reply_mac(ip(NODE)));
+    world.tunnel(INGRESS_VNI, PEER, &reply).dropped(DropReason::Unencrypted);
+}
 
 #[test]
 fn encrypted_network_drops_plaintext_in_both_directions() {

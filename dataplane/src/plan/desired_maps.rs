@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
 use mesh_abi::balancing;
-use mesh_abi::balancing::LOOPBACK_ONLY;
+use mesh_abi::balancing::{ENCRYPTED_ONLY, LOOPBACK_ONLY};
 use mesh_abi::net::{
     BLOCK_METADATA, DRAINING, DnsClient, EGRESS, ENCRYPTED, Endpoint, HOST_TUNNELS, NodeAddress, NodeConfig,
     OFF_LINK, PUBLISHED_ONLY, Peer, REFUSE_PLAINTEXT, REPLY_DIRECT, SERVICE_KNOWN, SHARED, TaskInterface,
@@ -149,7 +149,11 @@ impl DesiredMaps {
         for port in &state.published {
             let frontend =
                 maps.frontend(state, &port.backends, services.number(&port.service), port.balancing);
-            let flags = frontend.flags | if port.loopback_only { LOOPBACK_ONLY } else { 0 };
+            let tasks = port.backends.iter().chain(&port.inactive).filter_map(|id| state.endpoints.get(id));
+            let is_encrypted = tasks.map(|task| task.encrypted).min() == Some(true);
+            let flags = frontend.flags
+                | if is_encrypted { ENCRYPTED_ONLY } else { 0 }
+                | if port.loopback_only { LOOPBACK_ONLY } else { 0 };
             let frontend = DesiredFrontend {
                 flags,
                 target_port: port.target.get(),

@@ -27,6 +27,8 @@ pub const TABLE: u16 = 16;
 pub const SMALL_TABLE: u16 = 32;
 /// Flag that restricts a published port to host processes that connect to 127.0.0.1.
 pub const LOOPBACK_ONLY: u16 = 64;
+/// Flag of a published port whose tasks all require encryption between nodes.
+pub const ENCRYPTED_ONLY: u16 = 128;
 
 /// Session affinity timeout in nanoseconds, counted from the client's most recent new flow. Three hours is also the
 /// Kubernetes default.

@@ -73,6 +73,10 @@ pub fn task_egress(ctx: TcContext) -> i32 {
     if Skb(ctx.skb.skb).has_vlan_tag() {
         return drop_tagged(Skb(ctx.skb.skb));
     }
+    if Skb(ctx.skb.skb).has_forged_offload() {
+        count_drop(DropReason::ForgedOffload);
+        return finish(Skb(ctx.skb.skb), Verdict::DROP);
+    }
     run!(ctx, task::from_task, flow_cache::task_fast_path)
 }
 

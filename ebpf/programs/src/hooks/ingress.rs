@@ -322,6 +322,7 @@ pub fn from_tunnel(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Resu
         UNKNOWN_MARK => {
             numbers::translate(packet, UNKNOWN_MARK, config)?;
             let frontend = published(&packet.tuple, packet.protocol, packet.dst).ok_or(DropReason::NoFlow)?;
+            encryption::check_port(packet.skb, frontend)?;
             owner_search::disowned(packet, frontend, node)
         }
         REQUEST_MARK | SEARCH_MARK => tunnelled_request(packet, marked as u32, node, config),
@@ -444,10 +445,11 @@ fn tunnelled_reply(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Resu
                 conntrack::note_remote_reply(packet, &key, flow);
             }
         }
-        None if own_client || published(&request_tuple, packet.protocol, request_tuple.dst).is_none() => {
-            return Err(DropReason::TunnelReply.into());
+        None if own_client => return Err(DropReason::TunnelReply.into()),
+        None => {
+            let frontend = published(&request_tuple, packet.protocol, request_tuple.dst);
+            encryption::check_port(packet.skb, frontend.ok_or(DropReason::TunnelReply)?)?;
         }
-        None => {}
     }
     if own_client {
         return host_reply::send(packet);

@@ -320,6 +320,26 @@ impl Skb {
         ok(unsafe { bpf_l4_csum_replace(self.0, offset, 0, u64::from(difference), flags) })
     }
 
+    /// Returns whether a packet socket has chosen the packet's offloads (`PACKET_VNET_HDR`). The sender could then
+    /// make the NIC write a checksum over a port that the programs have already checked.
+    #[inline(always)]
+    pub fn has_forged_offload(self) -> bool {
+        const AF_PACKET: u32 = 17;
+        // SAFETY: `self.0` is the context of the running program, whose socket is null or valid.
+        let socket = unsafe { (*self.0).__bindgen_anon_2.sk.as_ref() };
+        socket.is_some_and(|socket| socket.family == AF_PACKET) && self.is_offloaded()
+    }
+
+    #[inline(never)]
+    fn is_offloaded(self) -> bool {
+        // The helper leaves the field unchanged only if the NIC will compute the checksum.
+        let Some(before) = self.load::<2>(0) else { return true };
+        self.gso_size() != 0
+            || self.fix_checksum(0, 1, Cover::Body, false).is_err()
+            || self.load(0) == Some(before)
+            || self.store(0, &before).is_err()
+    }
+
     /// Truncates or extends the packet to `len` bytes. The kernel also clears the packet's segmentation offload (GSO)
     /// settings.
     #[inline(always)]

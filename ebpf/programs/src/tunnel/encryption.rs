@@ -3,10 +3,11 @@
 use aya_ebpf::bindings::__sk_buff;
 use mesh_abi::Be32;
 use mesh_abi::addressing::{INGRESS_VNI, INSIDE_MARK};
+use mesh_abi::balancing::ENCRYPTED_ONLY;
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::encryption::ENCRYPTED_MARK;
-use mesh_abi::net::{ENCRYPTED, NodeConfig};
+use mesh_abi::net::{ENCRYPTED, Frontend, NodeConfig};
 
 use crate::maps::{ENCRYPTION_DEVICE, ENDPOINTS_BY_ID};
 use crate::packet::buffer::Buffer;
@@ -39,6 +40,12 @@ pub fn arrival_flags(skb: Skb) -> u32 {
 #[inline(always)]
 pub fn check_arrival(skb: Skb, id: u32) -> Result<(), DropReason> {
     if lacks_encryption(skb.0, id) == 0 { Ok(()) } else { Err(DropReason::Unencrypted) }
+}
+
+/// Fails if the packet arrived in plaintext although all tasks of the published port require encryption.
+#[inline(always)]
+pub fn check_port(skb: Skb, port: &Frontend) -> Result<(), DropReason> {
+    if port.flags & ENCRYPTED_ONLY == 0 || is_decrypted(skb) { Ok(()) } else { Err(DropReason::Unencrypted) }
 }
 
 /// Implements [`check_arrival`] as a BPF global function, so that the verifier checks the code only once.
