@@ -128,6 +128,7 @@ impl Sites {
             for from in &self.tasks {
                 let (host, task) = (format!("n{}", from.node), format!("web{}", from.node));
                 on_host(&self.lab, from.node, || call(&host, Ipv4Addr::LOCALHOST));
+                inside(&self.lab, from, || call(&task, addresses("host.docker.internal")[0]));
                 let Some(own) = self.own_address(from.node) else { continue };
                 for address in self.public_nodes().map(|node| node_name(node).address()).chain([own]) {
                     on_host(&self.lab, from.node, || call(&host, address));

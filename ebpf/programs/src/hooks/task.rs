@@ -18,6 +18,7 @@ use mesh_abi::addressing::{
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, ICMP, Kind, REPLY_VIA_INGRESS, Tuple};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
+use mesh_abi::encryption::ASSIGNED_NUMBER_PREFIX;
 use mesh_abi::net::{Endpoint, EndpointKey, Frontend, NodeConfig, PUBLISHED_ONLY, TaskInterface};
 
 use crate::conntrack::{self, flow_cache, ownership};
@@ -123,7 +124,8 @@ fn send(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig) -> 
 fn is_unicast(address: Be32, interface: &TaskInterface) -> bool {
     let inside = address.raw() & interface.mask.raw() == interface.address.raw() & interface.mask.raw();
     let broadcast = inside && address.raw() | interface.mask.raw() == u32::MAX;
-    address.get() < 0xe000_0000 && !broadcast
+    // The number of a node without IPv4 is also its address.
+    (address.get() < 0xe000_0000 || address.bytes()[0] == ASSIGNED_NUMBER_PREFIX) && !broadcast
 }
 
 /// Forwards a packet that has no ports, such as a ping. Only the destination address determines where the packet goes.
