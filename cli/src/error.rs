@@ -105,7 +105,7 @@ impl CliError {
 }
 
 /// Hints to append to common daemon errors, as pairs of a message substring and its hint. The first match wins.
-const HINTS: [(&str, &str); 21] = [
+const HINTS: [(&str, &str); 22] = [
     ("name conflicts with an existing object", "choose another name, or remove the existing object first"),
     ("update out of sequence", "the object was modified concurrently; try again"),
     (
@@ -152,7 +152,11 @@ const HINTS: [(&str, &str); 21] = [
     ("invalid key provided", "run `meshctl swarm unlock-key` on an unlocked manager to display the key"),
     ("the backup has the nodes", "specify one of these nodes"),
     (" not found", "use the `ls` subcommand to list existing objects"),
-    ("is ambiguous", "use more characters of the ID"),
+    ("is ambiguous", "specify the full ID"),
+    (
+        "cannot rejoin the cluster",
+        "this host also needs a route to the address; without IPv4, specify the manager's IPv6 address",
+    ),
 ];
 
 /// Formats the message for a failed connection to `host`, with advice that depends on the cause.

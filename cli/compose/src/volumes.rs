@@ -45,14 +45,13 @@ pub fn parse_short(text: &str) -> Result<Value, ComposeError> {
     Ok(mount)
 }
 
-/// Splits `text` at colons, except for the colon after a Windows drive letter (`C:\data`).
+/// Splits `text` at colons, except after the drive letter of a Windows path that has a target (`C:\a:/a`). Unlike in
+/// Docker, `d:/data` mounts the volume `d`.
 fn split(text: &str) -> Vec<String> {
-    let mut parts = vec![String::new()];
-    for letter in text.chars() {
-        match parts.last_mut() {
-            Some(part) if letter != ':' || is_drive(part) => part.push(letter),
-            _ => parts.push(String::new()),
-        }
+    let mut parts: Vec<_> = text.split(':').map(str::to_owned).collect();
+    if matches!(parts.as_slice(), [drive, _, target, ..] if is_drive(drive) && target.starts_with('/')) {
+        parts[1] = parts[..2].join(":");
+        parts.remove(0);
     }
     parts
 }
@@ -105,6 +104,13 @@ mod tests {
             ("aa:/b:ro:x", "invalid spec: aa:/b:ro:x: too many colons"),
         ] {
             assert_eq!(parse_short(text), Err(ComposeError::invalid(reason)));
+        }
+    }
+
+    #[test]
+    fn volume_name_can_be_one_letter() {
+        for text in ["d:/data", "d:/data:rw"] {
+            assert_eq!(parse_short(text), Ok(json!({"type": "volume", "source": "d", "target": "/data"})));
         }
     }
 }

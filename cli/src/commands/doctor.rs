@@ -79,8 +79,13 @@ pub async fn run(args: &DoctorArgs, client: &Client, output: &mut Output) -> Res
     }
 }
 
+/// Names the peer and its address. A number from 240.0.0.0/8 is internal, and appears only if the name is unknown.
 fn peer(path: &PeerPath) -> String {
-    if path.peer.is_empty() { path.address.clone() } else { format!("{} ({})", path.peer, path.address) }
+    if path.peer.is_empty() || path.address.starts_with("240.") {
+        path.peer_name().to_owned()
+    } else {
+        format!("{} ({})", path.peer, path.address)
+    }
 }
 
 fn row(node: &str, version: &str, path: &PeerPath) -> Row {
@@ -103,4 +108,17 @@ fn row(node: &str, version: &str, path: &PeerPath) -> Row {
         &path.endpoint,
     ];
     Row::new(FIELDS, cells.map(printable))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn assigned_number_is_shown_only_without_name() {
+        let shown = |name: &str| {
+            peer(&PeerPath { peer: name.into(), address: "240.0.0.1".into(), ..PeerPath::default() })
+        };
+        assert_eq!([shown("n2"), shown("")], ["n2", "240.0.0.1"]);
+    }
 }

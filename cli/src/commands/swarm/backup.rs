@@ -131,8 +131,10 @@ pub async fn restore(args: RestoreArgs, client: &Client, output: &mut Output) ->
     let counts = [(services, "service"), (networks, "network"), (secrets, "secret"), (configs, "config")];
     output.line(&format!(
         "Swarm restored: current node ({node_id}) is now its only manager.\n Restored: {}\n Encryption between nodes: {}, as in the backup\n\n\
-         Workers reconnect by themselves. If `meshctl node ls` still shows a worker as Unknown after 30 seconds,\n\
+         Workers reconnect by themselves, except those behind NAT or with only IPv6 if the manager's address is new.\n\
+         If `meshctl node ls` still shows a worker as Unknown after 30 seconds,\n\
          run the following command on that worker within 5 minutes to keep its tasks:\n\n    {}\n\n\
+         On a worker with only IPv6, specify this manager's IPv6 address in that command.\n\
          Restore the volumes that `meshctl volume ls --cluster` shows as unreachable. Then remove the nodes that\n\
          are permanently lost with `meshctl node rm --force`, and add more managers.\n\
          Store the key from `meshctl swarm backup-key` again, because the restore may have reverted it.",

@@ -13,7 +13,7 @@ pub fn show(store: &Store) -> EncryptionStatus {
     let (down, live): (Vec<_>, Vec<_>) = members()
         .filter(|node| !node.description.engine_labels.parsed().has_completed(stage))
         .partition(|node| node.status.state == NodeState::Down);
-    let mut waiting: Vec<_> = live.into_iter().map(|node| obstacle(store, node)).collect();
+    let mut waiting: Vec<_> = live.into_iter().filter_map(|node| obstacle(store, node)).collect();
     if stage != Stage::Off && !store.wants_encryption() {
         waiting.extend(store.tunnel_only_nodes().iter().map(|name| format!("{name} needs the tunnel")));
     }
@@ -26,21 +26,58 @@ pub fn show(store: &Store) -> EncryptionStatus {
     }
 }
 
-/// Explains why `node` has not completed the current stage.
-fn obstacle(store: &Store, node: &Node) -> String {
-    let (name, engine) = (&node.description.hostname, node.description.engine_labels.parsed());
-    let stage = store.encryption();
-    if engine.encryption_stage != Some(stage) {
-        return format!("{name} has not applied the stage \"{}\"", stage.name());
+/// Explains why `node` has not completed the current stage. Returns `None` if it waits only for peers that cannot reply
+/// because they are down or have not applied the stage.
+fn obstacle(store: &Store, node: &Node) -> Option<String> {
+    let (name, stage) = (&node.description.hostname, store.encryption());
+    let has_applied = |node: &Node| node.description.engine_labels.parsed().encryption_stage == Some(stage);
+    if !has_applied(node) {
+        return Some(format!("{name} has not applied the stage \"{}\"", stage.name()));
     }
-    let peers = engine.unreachable_peers.iter().map(|number| {
+    let peers = node.description.engine_labels.parsed().unreachable_peers.iter().filter_map(|number| {
         let peer = store
             .nodes()
-            .find(|peer| peer.status.number() == *number && !peer.status.state.is_down_or_left());
-        peer.map_or_else(|| number.to_string(), |peer| peer.description.hostname.clone())
+            .find(|peer| peer.status.number() == *number && !peer.status.state.is_down_or_left())?;
+        has_applied(peer).then_some(peer.description.hostname.as_str())
     });
     let peers = peers.collect::<Vec<_>>().join(", ");
     let releasing = store.cluster().filter(|_| stage == Stage::Releasing);
     let port = releasing.map_or(TUNNEL_PORT, |cluster| cluster.spec.data_path_port);
-    format!("{name} gets no reply from {peers} (open {port}/udp between these nodes)")
+    (!peers.is_empty())
+        .then(|| format!("{name} gets no reply from {peers} (open {port}/udp between these nodes)"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use mesh_core::engine_info::EngineInfo;
+    use mesh_core::id::NodeId;
+    use mesh_core::label::ENCRYPTION;
+    use mesh_core::testing::VirtualCluster;
+
+    use super::*;
+
+    #[test]
+    fn port_is_blamed_only_after_peer_has_applied_stage() {
+        let mut cluster = VirtualCluster::new(2, 1);
+        cluster
+            .update_cluster(|spec| spec.labels.extend([(ENCRYPTION.to_owned(), "on".to_owned())]))
+            .unwrap();
+        cluster.run_for(Duration::from_secs(2));
+        let second = cluster.node(NodeId::from_bits(2)).status.number().to_string().parse().unwrap();
+        for (node, unreachable_peers, expected) in [
+            (1, vec![second], "n2 has not applied the stage \"preparing\""),
+            (2, vec![], "n1 gets no reply from n2 (open 7946/udp between these nodes)"),
+        ] {
+            let info = EngineInfo {
+                encryption_stage: Some(Stage::Preparing),
+                unreachable_peers,
+                ..EngineInfo::default()
+            };
+            cluster.describe(NodeId::from_bits(node), |it| it.engine_labels = info.to_labels());
+            cluster.run_for(Duration::from_secs(2));
+            assert_eq!(show(&cluster.store).waiting, [expected]);
+        }
+    }
 }

@@ -18,6 +18,7 @@ use tokio::task::spawn_blocking;
 
 use super::swarm::{explicit_address, runtime};
 use super::{AdminApi, requests};
+use crate::cluster::nodes::find_for_removal;
 use crate::error::ApiError;
 use crate::http::body::{discard_body, read_more};
 use crate::http::extract::Json;
@@ -113,18 +114,17 @@ async fn read_upload(body: &mut Body) -> Result<(RestoreRequest, Vec<u8>), ApiEr
 }
 
 fn validate(request: &RestoreRequest, store: Store) -> Result<requests::RestoreRequest, ApiError> {
-    let find = |field: &'static str, name: &str| {
-        store.find_node(name).map_err(|error| {
-            let nodes: Vec<_> = store.nodes().map(|node| node.description.hostname.as_str()).collect();
-            ApiError::field(field, format!("{error}; the backup has the nodes {}", nodes.join(", ")))
-        })
+    let invalid = |field: &'static str, error| {
+        let nodes: Vec<_> = store.nodes().map(|node| node.description.hostname.as_str()).collect();
+        ApiError::field(field, format!("{error}; the backup has the nodes {}", nodes.join(", ")))
     };
     let replaced = match request.replace_node.as_str() {
         "" => None,
-        name => Some(find("ReplaceNode", name)?),
+        name => Some(store.find_node(name).map_err(|error| invalid("ReplaceNode", error))?),
     };
-    let removed = request.remove_nodes.iter().map(|name| Ok(find("RemoveNodes", name)?.id));
-    let removed_nodes = removed.collect::<Result<Vec<_>, ApiError>>()?;
+    let removed = request.remove_nodes.iter().map(|name| find_for_removal(&store, name));
+    let removed_nodes =
+        removed.collect::<Result<Vec<_>, _>>().map_err(|error| invalid("RemoveNodes", error))?;
     if replaced.is_some_and(|node| removed_nodes.contains(&node.id)) {
         return Err(ApiError::field("RemoveNodes", "a node cannot be both replaced and removed"));
     }

@@ -1,7 +1,10 @@
-//! Interprets the responses of other nodes, which are not trusted.
+//! Looks up other nodes and interprets their responses, which are not trusted.
 
 use std::time::Duration;
 
+use mesh_core::id::NodeId;
+use mesh_core::object::{Node, NodeState};
+use mesh_core::store::{LookupError, ObjectKind, Store, pick_one};
 use mesh_manager::node_clients::{NodeRequestError, RESPONSE_TIMEOUT};
 use mesh_rpc::proto::Document;
 use serde::de::DeserializeOwned;
@@ -55,4 +58,43 @@ pub async fn expect_message<T>(messages: &mut Streaming<T>) -> Result<T, ApiErro
     let message = timeout(RESPONSE_TIMEOUT, messages.message()).await.unwrap_or(Ok(None))?;
     let missing = "the other node closed the connection or did not send data in time; try again";
     message.ok_or_else(|| ApiError::Cluster { message: missing.to_owned(), retry: true })
+}
+
+/// Finds the node to remove. Unlike [`Store::find_node`], fails if a node that has left has the same host name.
+pub fn find_for_removal(store: &Store, reference: &str) -> Result<NodeId, LookupError> {
+    let named =
+        store.nodes().map(AsRef::as_ref).filter(|node: &&Node| node.description.hostname == reference);
+    let describe = |node: &&Node| {
+        let state = match node.status.state {
+            NodeState::Unknown => "Unknown",
+            NodeState::Ready => "Ready",
+            NodeState::Down | NodeState::Disconnected => "Down",
+        };
+        format!("{} is {state}", node.id)
+    };
+    let is_id = reference.parse().is_ok_and(|id| store.node(id).is_some());
+    match pick_one(ObjectKind::Node, reference, named, || None, describe) {
+        Err(several @ LookupError::Ambiguous { .. }) if !is_id => Err(several),
+        _ => Ok(store.find_node(reference)?.id),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::testing::{VirtualCluster, join_request};
+
+    use super::*;
+
+    #[test]
+    fn reused_host_name_is_ambiguous_for_removal() {
+        let mut cluster = VirtualCluster::new(2, 1);
+        let old = find_for_removal(&cluster.store, "n2").unwrap();
+        cluster.leave_cluster(old).unwrap();
+        let mut twin = join_request(3);
+        twin.description.hostname = "n2".to_owned();
+        let new = cluster.join(twin).unwrap();
+        let error = find_for_removal(&cluster.store, "n2").unwrap_err().to_string();
+        assert!(error.contains(&format!("{old} is Down, {new} is ")), "{error}");
+        assert_eq!(find_for_removal(&cluster.store, &old.to_string()), Ok(old));
+    }
 }

@@ -51,7 +51,7 @@ const PEER_DOWN_BUT_REACHABLE: &str = "the peer is marked down but responds to p
      on 2377/tcp";
 /// The advice for a node that has a relayed path.
 const RELAYED: &str = "a manager relays traffic to some peers, which is slower and stops without the managers; for a \
-     direct path, allow or forward 7946/udp to one node of each relayed pair";
+     direct path, both nodes need a common IP version; if they have one, allow or forward 7946/udp to one of them";
 
 /// Builds the diagnostics of this node, which has applied `stage`. `vxlan` holds the results of the VXLAN checks, or is
 /// `None` if they did not run.

@@ -144,15 +144,15 @@ impl Explainer<'_> {
     }
 
     async fn follow_task(&mut self, task: &Task) -> Result<(), Stop> {
-        if self.host == "localhost" || self.host.parse().is_ok_and(|address: Ipv4Addr| address.is_loopback())
-        {
+        let addresses = match self.host.parse() {
+            Ok(address) => vec![address],
+            Err(_) if self.host == "localhost" => vec![Ipv4Addr::LOCALHOST],
+            Err(_) => self.resolve(task).await?,
+        };
+        if addresses[0].is_loopback() {
             let reason = format!("a connection to {} does not leave the task; specify a service", self.host);
             return Err(ApiError::field("target", reason).into());
         }
-        let addresses = match self.host.parse() {
-            Ok(address) => vec![address],
-            Err(_) => self.resolve(task).await?,
-        };
         if let Some(route) = target::in_networks(self.store, task, self.host, &addresses, self.port)? {
             let endpoint =
                 |backend: &Backend<'_>| task.endpoints.iter().find(|own| own.network == backend.network);
@@ -167,6 +167,7 @@ impl Explainer<'_> {
             let fix = "meshctl swarm update --block-metadata=false".to_owned();
             return Err(Obstacle { check: "policy", detail, fix }.into());
         }
+        target::check_ipv4(self.store, task, addresses[0])?;
         let mut verdicts = BTreeSet::new();
         for address in &addresses {
             let counterpart = Counterpart::Destination(*address);
@@ -192,6 +193,10 @@ impl Explainer<'_> {
 
     /// Resolves the target's host name on behalf of `task`. The DNS check fails if the name has no IPv4 address.
     async fn resolve(&mut self, task: &Task) -> Result<Vec<Ipv4Addr>, Stop> {
+        if let Some(address) = target::extra_host(self.store, task, self.host) {
+            self.pass("dns", format!("/etc/hosts of {} maps {} to {address}", task.name(), self.host));
+            return Ok(vec![address]);
+        }
         let (container, name) = (task.id.to_string(), self.host.to_owned());
         let request = ResolveRequest { container, name, record_type: "A".to_owned() };
         let found: DnsLookup =
@@ -222,6 +227,11 @@ impl Explainer<'_> {
         self.pass("backends", names.join(", ") + &zone);
         if let Some(from) = route.node {
             self.check_paths(from, backends, route.avoids_dead_tunnels()).await?;
+        } else if let Some(from) = self.api.cluster.info().node.filter(|_| route.is_forwarded) {
+            self.check_paths(from, backends, route.avoids_dead_tunnels()).await?;
+            if let Some(path) = self.checks.last_mut() {
+                path.detail.push_str("; paths from other nodes were not checked (specify NODE:PORT)");
+            }
         }
         let mut findings = Vec::new();
         for backend in backends {

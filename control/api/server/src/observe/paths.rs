@@ -85,13 +85,17 @@ impl<'a> Directory<'a> {
         Self(nodes.into_iter().map(|node| (node.status.number().to_string(), &**node)).collect())
     }
 
-    /// Fills in the names of the peer and the relay of `path`, and returns the peer.
+    /// Fills in the names of the peer and the relay of `path`, and returns the peer. Marks encryption as unknown if the
+    /// peer is down and unreachable, because it may have missed a switch.
     pub fn name(&self, path: &mut PeerPath) -> Option<&'a Node> {
         if let Some(relay) = self.0.get(&path.relay) {
             path.relay.clone_from(&relay.description.hostname);
         }
         let peer = self.0.get(&path.address)?;
         (path.peer, path.peer_id) = (peer.description.hostname.clone(), peer.id.to_string());
+        if path.route == PathRoute::Unreachable && peer.status.state.is_down_or_left() {
+            path.encrypts_all = None;
+        }
         Some(peer)
     }
 }

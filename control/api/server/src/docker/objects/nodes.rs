@@ -10,7 +10,6 @@ use mesh_api::engine::filter::Filters;
 use mesh_api::engine::node::{Node as WireNode, NodeSpec};
 use mesh_convert::node::{self, View};
 use mesh_core::command::{Refusal, remove_node, update_node};
-use mesh_core::id::NodeId;
 use mesh_core::object::Node;
 use mesh_core::spec::{NodeSpec as CoreSpec, Role};
 use mesh_core::store::Store;
@@ -19,6 +18,7 @@ use tokio::time::timeout;
 
 use crate::cluster::ClusterApi;
 use crate::cluster::change::commit;
+use crate::cluster::nodes::find_for_removal;
 use crate::cluster::store::ReplicatedStore;
 use crate::error::ApiError;
 use crate::http::extract::{Json, Params, Path};
@@ -75,7 +75,7 @@ pub async fn update(
     let spec = node::spec(&wanted)?;
     let reachable = replicated.reachable_managers().await;
     commit(replicated.as_ref(), |store, _| {
-        let id = find(store, &id)?;
+        let id = store.find_node(&id).map_err(Refusal::from)?.id;
         Ok(((), update_node(store, id, version, spec.clone(), &reachable, now())?))
     })
     .await?;
@@ -95,7 +95,7 @@ pub async fn remove(
     }
     let reachable = replicated.reachable_managers().await;
     commit(replicated.as_ref(), |store, _| {
-        let id = find(store, &id)?;
+        let id = find_for_removal(store, &id).map_err(Refusal::from)?;
         Ok(((), remove_node(store, id, force, &reachable, now())?))
     })
     .await?;
@@ -110,7 +110,7 @@ pub async fn remove(
 async fn demote_before_removal(replicated: &dyn ReplicatedStore, reference: &str) -> Result<(), ApiError> {
     let mut store_events = replicated.events();
     let store = replicated.read().await?;
-    let id = find(&store, reference)?;
+    let id = find_for_removal(&store, reference).map_err(Refusal::from)?;
     let is_manager = |store: &Store| store.node(id).is_some_and(|node| node.manager.is_some());
     if !is_manager(&store) {
         return Ok(());
@@ -138,8 +138,4 @@ async fn demote_before_removal(replicated: &dyn ReplicatedStore, reference: &str
         return Err(ApiError::Cluster { message, retry: true });
     }
     Ok(())
-}
-
-fn find(store: &Store, reference: &str) -> Result<NodeId, ApiError> {
-    Ok(store.find_node(reference).map_err(Refusal::from)?.id)
 }

@@ -11,6 +11,7 @@ use mesh_core::balancing::Balancing;
 use mesh_core::id::{NetworkId, NodeId};
 use mesh_core::object::{Node, Service, Task, TaskState};
 use mesh_core::port::{Protocol, PublishMode};
+use mesh_core::spec::HostAddress;
 use mesh_core::store::{Key, Store};
 use mesh_policy::Label;
 
@@ -75,6 +76,8 @@ pub struct Route<'a> {
     pub node: Option<NodeId>,
     /// The port on which the tasks receive the connection.
     pub port: Port,
+    /// Whether a node can forward the connection to another node, which it does not for a port in host mode.
+    pub is_forwarded: bool,
     /// Whether a load balancer chooses the task. Otherwise, the caller has the tasks' own addresses.
     is_balanced: bool,
     /// Name of the target's service.
@@ -245,6 +248,7 @@ pub fn in_networks<'a>(
         description,
         node: task.node,
         port,
+        is_forwarded: true,
         is_balanced,
         service,
         tasks,
@@ -264,6 +268,39 @@ pub fn egress_endpoint(store: &Store, task: &Task) -> Result<u32, Obstacle> {
             fix: format!("attach {} to a network that is not internal", task.service_name),
         }),
     }
+}
+
+/// Returns the first IPv4 address that the extra hosts in the spec of `task` assign to `host`.
+pub fn extra_host(store: &Store, task: &Task, host: &str) -> Option<Ipv4Addr> {
+    let status = &store.node(task.node?)?.status;
+    let entries = task.spec.container.hosts.iter();
+    let mut named = entries.filter(|entry| entry.names.iter().any(|name| name.eq_ignore_ascii_case(host)));
+    named.find_map(|entry| match entry.address {
+        HostAddress::V4(address) => Some(address),
+        HostAddress::V6(_) => None,
+        HostAddress::Gateway => ipv4(status.data_path_addr).or(ipv4(status.number())),
+    })
+}
+
+/// Fails if the node of `task` has only IPv6, unless `address` is that node's number.
+pub fn check_ipv4(store: &Store, task: &Task, address: Ipv4Addr) -> Result<(), Obstacle> {
+    let Some(node) = task.node.and_then(|node| store.node(node)) else { return Ok(()) };
+    let has_ipv4 = node.status.data_path_addr.is_ipv4()
+        || node.description.addresses.iter().any(|own| !own.is_loopback());
+    if has_ipv4 || node.status.number() == address {
+        return Ok(());
+    }
+    Err(Obstacle {
+        check: "network",
+        detail: format!(
+            "{} has no IPv4 address, so its tasks cannot reach {address}",
+            node.description.hostname
+        ),
+        fix: format!(
+            "connect to a service in a shared network, or run {} on a node with IPv4",
+            task.service_name
+        ),
+    })
 }
 
 /// Returns the task that has `address` in an overlay network.
@@ -358,14 +395,23 @@ fn published<'a>(
         let fix = "check the node's firewall".to_owned();
         return Err(obstacle(format!("{name} uses the host network, which cannot be checked"), fix));
     }
-    let is_reachable =
-        |task: &&Task| found.mode == PublishMode::Ingress || node.is_none() || task.node == node;
+    let is_forwarded = found.mode == PublishMode::Ingress;
+    let is_reachable = |task: &&Task| is_forwarded || node.is_none() || task.node == node;
     let ingress = store.ingress_network().map(|network| network.id);
     let tasks =
         healthy(store, service).filter(is_reachable).filter_map(|task| Some((task, ingress?))).collect();
     let description = format!("{name} publishes its port {} as {port}", found.target);
     let port = Port { number: found.target.get(), ..port };
-    Ok(Route { store, description, node, port, is_balanced: true, service: name.to_string(), tasks })
+    Ok(Route {
+        store,
+        description,
+        node,
+        port,
+        is_forwarded,
+        is_balanced: true,
+        service: name.to_string(),
+        tasks,
+    })
 }
 
 /// Returns the obstacle to report when the network policy `label` of the task's service denies a connection. `rule` is
@@ -424,4 +470,27 @@ pub fn check_listener(
         ),
     };
     Err(Obstacle { check: "listener", detail, fix })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use mesh_core::spec::HostEntry;
+    use mesh_core::testing::{VirtualCluster, service_spec};
+
+    use super::*;
+
+    #[test]
+    fn host_gateway_resolves_to_node_of_task() {
+        let (mut cluster, spec) = (VirtualCluster::new(1, 1), service_spec("web", 1));
+        let entry = HostEntry { address: HostAddress::Gateway, names: vec!["hg".to_owned()] };
+        let service = cluster.create_service(spec).unwrap();
+        cluster.run_for(Duration::from_secs(5));
+        let mut task = cluster.live(service).remove(0);
+        Arc::make_mut(&mut task.spec).container.hosts = vec![entry];
+        let own = cluster.node(task.node.unwrap()).status.data_path_addr;
+        assert_eq!(extra_host(&cluster.store, &task, "HG").unwrap(), own);
+        assert_eq!(extra_host(&cluster.store, &task, "db"), None);
+    }
 }
