@@ -8,6 +8,10 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use nix::{Error, libc};
 
+const ETHTOOL_GLINK: u32 = 0x0a;
+const ETHTOOL_GTXCSUM: u32 = 0x16;
+const ETHTOOL_STXCSUM: u32 = 0x17;
+
 /// Opens a TAP device in the calling thread's network namespace, creating it if necessary. A new device disappears when
 /// the file is closed, unless `persist` is set. The file is non-blocking. Each frame starts with a `virtio_net_hdr` and
 /// may be a TSO frame without checksums (`Documentation/networking/tuntap.rst`).
@@ -26,23 +30,25 @@ pub fn open_tap(name: &str, persist: bool) -> io::Result<File> {
             Error::result(libc::ioctl(file.as_raw_fd(), libc::TUNSETPERSIST, libc::c_ulong::from(true)))?;
         }
     }
+    // The device drops frames until the kernel has noticed its carrier. Since Linux 6.8, this query forces that.
+    ethtool(name, ETHTOOL_GLINK, 0)?;
     Ok(file)
 }
 
 /// Enables or disables TX checksum offload (`ethtool -K NAME tx`) on an interface in the calling thread's network
 /// namespace. Returns the previous setting.
 pub fn set_checksum_offload(name: &str, on: bool) -> io::Result<bool> {
-    /// The ethtool commands that get and set TX checksum offload: `ETHTOOL_GTXCSUM` and `ETHTOOL_STXCSUM`.
-    const COMMANDS: [u32; 2] = [0x16, 0x17];
-    let (socket, mut request) = (UdpSocket::bind("0.0.0.0:0")?, request(name));
-    let mut values = COMMANDS.map(|command| [command, on.into()]);
-    for value in &mut values {
-        request.ifr_ifru.ifru_data = value.as_mut_ptr().cast();
-        // SAFETY: `request` points to `value`, which has the layout of `struct ethtool_value`. Both `request` and
-        // `value` outlive the call.
-        Error::result(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL, &raw mut request) })?;
-    }
-    Ok(values[0][1] != 0)
+    let before = ethtool(name, ETHTOOL_GTXCSUM, 0)?;
+    ethtool(name, ETHTOOL_STXCSUM, on.into()).map(|_| before != 0)
+}
+
+/// Runs an ethtool command whose argument is a `struct ethtool_value`, and returns the resulting value.
+fn ethtool(name: &str, command: u32, value: u32) -> io::Result<u32> {
+    let (socket, mut request, mut data) = (UdpSocket::bind("0.0.0.0:0")?, request(name), [command, value]);
+    request.ifr_ifru.ifru_data = data.as_mut_ptr().cast();
+    // SAFETY: `request` points to `data`, which has the layout of `struct ethtool_value`. Both outlive the call.
+    Error::result(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL, &raw mut request) })?;
+    Ok(data[1])
 }
 
 fn request(name: &str) -> libc::ifreq {
