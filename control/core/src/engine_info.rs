@@ -32,7 +32,7 @@ pub struct EngineInfo {
     pub support: RuntimeSupport,
     /// The XDP mode and the reason for it, for display.
     pub xdp: Option<String>,
-    /// The node's public keys for encrypted networks, newest first. Managers pass them on without decoding them.
+    /// The node's public keys for encrypted traffic, newest first. Managers pass them on without decoding them.
     pub public_keys: Vec<String>,
     /// The addresses on which the node serves published ports.
     pub published_on: Vec<IpAddr>,

@@ -218,7 +218,10 @@ fn admit(store: &Store, node: &mut Node, source: Option<IpAddr>) -> Result<(), R
     tunnel::reject_foreign_keys(store, node);
     let direct =
         tunnel::check_no_nat(store, node).and_then(|()| check_data_path_as_number(store, id, data_path_addr));
-    if !tunnel::assigns_numbers(store) {
+    // A machine that rejoins before its old node is down must wait, because a number would be permanent.
+    let is_early = source == Some(data_path_addr)
+        && other_live_nodes(store, id).any(|other| other.status.number() == data_path_addr);
+    if is_early || !tunnel::assigns_numbers(store) {
         direct?;
     } else if direct.is_err() || tunnel::is_unproven_takeover(store, id, data_path_addr, source) {
         tunnel::assign_number(store, node);

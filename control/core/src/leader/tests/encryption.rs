@@ -154,6 +154,13 @@ fn nodes_behind_nat_share_private_address() {
 }
 
 #[test]
+fn early_rejoin_is_refused_instead_of_numbered() {
+    let (mut again, address) = (join_request(3), join_request(2).data_path_addr);
+    (again.data_path_addr, again.source) = (address, Some(address));
+    assert!(encrypted(2).join(again).unwrap_err().to_string().contains("is the address of node"));
+}
+
+#[test]
 fn number_is_assigned_once_after_address_change() {
     let mut cluster = encrypted(2);
     let addresses: [IpAddr; 3] = ["fd00::2", "172.16.0.1", "240.0.0.9"].map(|text| text.parse().unwrap());
