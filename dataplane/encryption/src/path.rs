@@ -284,9 +284,7 @@ impl Path {
             self.busy = self.busy.max(BUSY_ROUNDS / 4);
         }
         let Some(busy) = self.busy.checked_sub(1) else { return Vec::new() };
-        if let Some(largest @ MTU_MIN..) = self.confirmed.into_iter().max() {
-            self.mtu = Some(largest);
-        }
+        self.mtu = self.confirmed.into_iter().max().filter(|largest| *largest >= MTU_MIN);
         let (limit, last) = (self.limit, self.confirmed[0]);
         self.confirmed.rotate_right(1);
         (self.confirmed[0], self.busy) = (0, busy);
@@ -336,6 +334,7 @@ mod tests {
         assert_eq!(run(2, 9000), (Liveness::Up, Some(1500)));
         assert_eq!(run(4, 0), (Liveness::Up, Some(1500)));
         assert_eq!(run(1, 0), (Liveness::Lost, None));
+        assert_eq!(run(3, 300), (Liveness::Up, None));
     }
 
     #[test]

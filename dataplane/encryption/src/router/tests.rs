@@ -85,6 +85,15 @@ impl Network {
         self.settle();
     }
 
+    /// Returns the datagram with which node `from` sends a short frame, instead of delivering the datagram.
+    fn intercept(&mut self, from: usize, to: u8) -> Vec<u8> {
+        let (router, mut datagram) = (&mut self.routers[from], Vec::new());
+        router.send(&frame(to)[..100], self.now);
+        router.end_turn(&mut |_| ());
+        router.transmit(|_, _, sent, _| datagram = sent.to_vec());
+        datagram
+    }
+
     fn route(&self, from: usize, to: u8) -> Option<Route> {
         self.routers[from].status()[&number(to)].route
     }
@@ -101,9 +110,11 @@ fn relay_carries_ciphertext_until_direct_route_opens() {
     network.routers[1].send(&frame(2), network.now);
     network.settle();
     assert_eq!(network.delivered, [(2, frame(1))]);
-    assert!(
-        !network.captured.iter().any(|(_, datagram)| datagram.windows(SECRET.len()).any(|it| it == SECRET))
-    );
+    let (datagram, mut seen) = (network.intercept(1, 2), [0; 1000]);
+    network.routers[0]
+        .receive(network.addresses[1].into(), &datagram, &mut seen, network.now, &mut |_| ())
+        .unwrap();
+    assert!(!seen.windows(SECRET.len()).any(|it| it == SECRET), "the relay should not decrypt the frame");
     network.cut.clear();
     network.run(8);
     assert_eq!(network.route(1, 2), Some(Route::Direct(network.addresses[2])));
@@ -140,10 +151,13 @@ fn replayed_datagrams_neither_deliver_move_nor_revive() {
 #[test]
 fn worker_cannot_send_as_another_node_or_act_as_relay() {
     let mut network = Network::new(&[]);
+    let stolen = network.intercept(0, 2);
     let (Router { peers, outbox, .. }, lure) = (&mut network.routers[1], "203.0.113.66:1".parse().unwrap());
     peers.get_mut(&number(2)).unwrap().send(&frame(0), outbox, network.now);
     send_directly(peers.get_mut(&number(2)), &Control::Located(number(0), lure), outbox);
     send_directly(peers.get_mut(&number(2)), &Control::Forward(number(0), SECRET), outbox);
+    send_directly(peers.get_mut(&number(2)), &Control::Locate(number(0)), outbox);
+    send_directly(peers.get_mut(&number(2)), &Control::Forwarded(number(0), &stolen), outbox);
     network.captured.clear();
     network.settle();
     assert_eq!(network.delivered, [(2, frame(1))]);
@@ -186,6 +200,7 @@ fn frames_with_unsafe_offloads_are_dropped() {
 fn handshake_flood_is_limited_per_address() {
     let Network { mut routers, captured, addresses, .. } = Network::new(&[]);
     let (_, initiation) = captured.iter().find(|(to, datagram)| *to == 0 && datagram[0] == 1).unwrap();
+    // The total stays below `HANDSHAKE_RATE_LIMIT`, which depends on the real time.
     let mut accepted = |from: SocketAddr, sent| {
         (0..sent).filter_map(|_| routers[0].identify(from.into(), initiation)).count()
     };
