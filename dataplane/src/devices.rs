@@ -42,7 +42,7 @@ pub enum DeviceError {
     Netns(#[from] crate::netns::NetnsError),
     #[error(transparent)]
     Sysctl(#[from] SysctlError),
-    /// The TAP device for encrypted networks could not be opened.
+    /// The TAP device for encrypted traffic could not be opened.
     #[error("cannot open TAP device {name} through /dev/net/tun: {0}", name = interface_names::ENCRYPTION)]
     Tap(io::Error),
     /// The overlay's UDP port is already in use.
@@ -147,7 +147,7 @@ impl Devices {
         })
     }
 
-    /// Creates the TAP device for encrypted networks, replacing any existing one, and brings it up.
+    /// Creates the TAP device for encrypted traffic, replacing any existing one, and brings it up.
     pub async fn add_encryption(&self) -> Result<(), DeviceError> {
         self.netlink.delete_link(interface_names::ENCRYPTION).await?;
         self.netlink
@@ -262,10 +262,10 @@ pub fn dns_netns(run_dir: &Path) -> PathBuf {
     run_dir.join("netns").join("mesh-dns")
 }
 
-/// Opens the TAP device for encrypted networks ([`mesh_abi::encryption`]) in the calling thread's network namespace.
+/// Opens the TAP device for encrypted traffic ([`mesh_abi::encryption`]) in the calling thread's network namespace.
 /// The file is non-blocking, and each frame starts with a `virtio_net_hdr`.
 ///
-/// Fails if the device is already open, or if the applied state has no encrypted network.
+/// Fails if the device is already open, or if the applied state encrypts nothing.
 pub fn open_encryption_device() -> std::io::Result<File> {
     let index = || nix::net::if_::if_nametoindex(interface_names::ENCRYPTION);
     // Opening a missing device creates it, so check that the dataplane has not deleted the device in the meantime.

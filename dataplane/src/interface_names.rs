@@ -8,7 +8,7 @@ use crate::desired::EndpointId;
 /// The VXLAN device (in collect-metadata mode) shared by all overlay networks.
 pub const OVERLAY: &str = "mesh-vx";
 
-/// Name of the TAP device that passes the traffic of encrypted networks to the encryption server.
+/// Name of the TAP device that passes traffic to the encryption server.
 pub const ENCRYPTION: &str = "mesh-enc";
 
 /// Name of the host end of the veth pair that leads to the DNS server's network namespace.

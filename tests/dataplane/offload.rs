@@ -4,6 +4,7 @@ use std::net::UdpSocket;
 use std::os::fd::AsRawFd;
 
 use mesh_abi::addressing::task_mac;
+use mesh_abi::drop::DropReason;
 use nix::libc;
 
 use crate::traffic::{TIMEOUT, checksum, frames};
@@ -39,5 +40,5 @@ async fn task_cannot_overwrite_port_with_offloaded_checksum() {
     let mut flags = [9];
     let (_, from) = server.recv_from(&mut flags).unwrap();
     assert_eq!(flags, [0], "the forged packet arrived from {from}");
-    assert_eq!(world.nodes[0].drops("forged-offload").await, 1);
+    assert_eq!(world.nodes[0].drops(DropReason::name(DropReason::ForgedOffload)).await, 1);
 }

@@ -174,13 +174,16 @@ fn wait_rotation(lab: &Lab, node: u8) {
     lab.wait("the node to rotate its key", || (keys(lab, node) != before).then_some(()));
 }
 
+/// Returns the process of a node's encryption server, if one is running.
+pub fn tunnel_process(lab: &Lab, node: u8) -> Option<Pid> {
+    let connect = || UnixStream::connect("/run/mesh/encryption.sock");
+    let socket = lab.inside(Machine::Node(node_name(node)), connect).ok()?;
+    Some(Pid::from_raw(getsockopt(&socket, sockopt::PeerCredentials).unwrap().pid()))
+}
+
 /// Kills a node's encryption server, and waits for its successor.
 fn restart_tunnel(lab: &Lab, node: u8) {
-    let server = || {
-        let connect = || UnixStream::connect("/run/mesh/encryption.sock");
-        let socket = lab.inside(Machine::Node(node_name(node)), connect).ok()?;
-        Some(Pid::from_raw(getsockopt(&socket, sockopt::PeerCredentials).unwrap().pid()))
-    };
+    let server = || tunnel_process(lab, node);
     let old = server().unwrap();
     kill(old, Signal::SIGKILL).unwrap();
     lab.wait("a new encryption server", || server().filter(|new| *new != old));

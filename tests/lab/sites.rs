@@ -58,7 +58,10 @@ impl Sites {
         let lab = Lab::with_sites(name, kinds);
         lab.must("network create -d overlay net");
         let start = |node| {
-            let options = format!("--constraint node.hostname==n{node} -p {}:80", port(node));
+            let options = format!(
+                "--constraint node.hostname==n{node} -p {}:80 --host gateway:host-gateway",
+                port(node)
+            );
             create(&lab, &format!("web{node}"), 1, &options)
         };
         let tasks = lab.running_nodes().into_iter().flat_map(start).collect();
@@ -128,7 +131,9 @@ impl Sites {
             for from in &self.tasks {
                 let (host, task) = (format!("n{}", from.node), format!("web{}", from.node));
                 on_host(&self.lab, from.node, || call(&host, Ipv4Addr::LOCALHOST));
-                inside(&self.lab, from, || call(&task, addresses("host.docker.internal")[0]));
+                let hosts = fs::read_to_string(format!("/proc/{}/root/etc/hosts", from.pid)).unwrap();
+                let gateway = hosts.lines().find_map(|line| line.strip_suffix("gateway")).unwrap();
+                inside(&self.lab, from, || call(&task, gateway.trim().parse().unwrap()));
                 let Some(own) = self.own_address(from.node) else { continue };
                 for address in self.public_nodes().map(|node| node_name(node).address()).chain([own]) {
                     on_host(&self.lab, from.node, || call(&host, address));

@@ -1,36 +1,39 @@
 //! Tests that floods which overflow the queues of the encrypted tunnel make no node look dead.
 
-use std::net::{SocketAddrV4, UdpSocket};
+use std::net::UdpSocket;
 use std::thread;
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{setsockopt, sockopt};
 
+use crate::cluster_encryption::tunnel_process;
 use crate::harness::{Lab, count};
 use crate::ingress::on;
 
-/// Sends two bursts per second, each with `batches` times 40 copies of `datagram`. Panics if a path goes down.
-fn flood(lab: &Lab, to: SocketAddrV4, datagram: &[u8], batches: usize) {
-    let (socket, batch) = (lab.client(|| UdpSocket::bind("0.0.0.0:0")).unwrap(), datagram.repeat(40));
+/// Sends two bursts per second to n1, each with about 20 MB of `datagram`. Panics if a path goes down.
+///
+/// The encryption server of n1 is paused during each burst, so that its queues overflow however fast it is.
+fn flood(lab: &Lab, port: u16, datagram: &[u8]) {
+    let (socket, batch) = (lab.client(|| UdpSocket::bind("0.0.0.0:0")).unwrap(), datagram.repeat(50));
     setsockopt(&socket, sockopt::UdpGsoSegment, &datagram.len().try_into().unwrap()).unwrap();
-    let sender = thread::spawn(move || {
-        for _ in 0..count(6, 60) {
-            (0..batches).for_each(|_| drop(socket.send_to(&batch, to)));
-            thread::sleep(Duration::from_millis(500));
+    let server = tunnel_process(lab, 1).unwrap();
+    for _ in 0..count(5, 60) {
+        kill(server, Signal::SIGSTOP).unwrap();
+        for _ in 0..(20 << 20) / batch.len() {
+            socket.send_to(&batch, on(1, port)).unwrap();
         }
-    });
-    while !sender.is_finished() {
-        assert_eq!(broken_paths(lab), [""; 0], "flood on {to}");
-        thread::sleep(Duration::from_millis(100));
+        kill(server, Signal::SIGCONT).unwrap();
+        for _ in 0..5 {
+            assert_eq!(working_paths(lab), 6, "flood on port {port}");
+            thread::sleep(Duration::from_millis(100));
+        }
     }
 }
 
-fn broken_paths(lab: &Lab) -> Vec<String> {
+fn working_paths(lab: &Lab) -> usize {
     let paths = (1..=3).flat_map(|node| lab.api(node, "/mesh/v1/paths").as_array().unwrap().clone());
-    paths
-        .filter(|path| path["Route"] != "Direct" && path["Route"] != "Relayed")
-        .map(|it| it.to_string())
-        .collect()
+    paths.filter(|path| path["Route"] == "Direct" || path["Route"] == "Relayed").count()
 }
 
 /// Returns the number of datagrams that each of the two tunnel sockets of n1 has dropped.
@@ -44,15 +47,17 @@ fn socket_drops(lab: &Lab) -> Vec<u64> {
 fn floods_make_no_node_look_dead() {
     let lab = Lab::with("tunflood", &["--nodes=3", "--encryption=on"]);
     lab.must("service create --name sink --constraint node.hostname==n2 -p 9000:9/udp mesh/whoami:1");
-    lab.wait("all tunnels to work", || broken_paths(&lab).is_empty().then_some(()));
+    lab.wait("all tunnels to work", || (working_paths(&lab) == 6).then_some(()));
     // The first byte is the type of a WireGuard message: an initiation or data.
     for kind in [1, 4] {
-        flood(&lab, on(1, 7946), &[&[kind][..], &[0; 147]].concat(), 10_000);
+        flood(&lab, 7946, &[&[kind][..], &[0; 147]].concat());
     }
     let drops = socket_drops(&lab);
     println!("the sockets dropped {drops:?} batches");
     assert!(drops.contains(&0) && drops.iter().any(|dropped| *dropped > 0), "one queue should overflow");
-    flood(&lab, on(1, 9000), &[0; 1200], 200);
-    lab.fault(&["link", "n2", "--rate", "5mbit"]);
-    flood(&lab, on(1, 9000), &[0; 1200], 200);
+    flood(&lab, 9000, &[0; 1200]);
+    lab.fault(&["link", "n2", "--rate", "1mbit"]);
+    flood(&lab, 9000, &[0; 1200]);
+    let arrived = &lab.api(2, "/mesh/v1/counters")["Paths"]["ingress-in"]["Packets"];
+    assert!(arrived.as_u64() > Some(1000), "the flood should pass through the tunnel: {arrived}");
 }

@@ -59,7 +59,10 @@ impl Cluster {
         lab.must("network create -d overlay app");
         lab.must("network create -d overlay -o encrypted safe");
         lab.must(&format!("service create --name web --network app --replicas 5 -p {PORT}:80 mesh/whoami:1"));
-        lab.must("service create --name vault --network safe --replicas 3 mesh/whoami:1");
+        lab.must(&format!(
+            "service create --name vault --network safe --replicas 3 -p {}:80 mesh/whoami:1",
+            PORT + 1
+        ));
         lab.must("service create --name probe --network app --network safe --mode global mesh/whoami:1");
         Self { lab, installed, requests: AtomicUsize::new(0) }
     }
@@ -73,12 +76,12 @@ impl Cluster {
             (running.map(|task| (task.id, task.pid)).collect::<BTreeMap<_, _>>(), history)
         };
         let (before, probes) = (tasks(), lab.running("probe"));
-        // Each node receives requests on the published port, and sends requests to both VIPs.
+        // Each node receives requests on both published ports, and sends requests to both VIPs.
         let mut routes = Vec::new();
         for probe in &probes {
             let vips = lab.inside_task(probe.node, &probe.id, || ["web", "vault"].map(vip));
             routes.extend(vips.map(|vip| (Some(probe), SocketAddrV4::new(vip, 80))));
-            routes.extend([(None, on(probe.node, PORT)); 2]);
+            routes.extend([PORT, PORT + 1].map(|port| (None, on(probe.node, port))));
         }
         let rate = RATE / u32::try_from(routes.len()).unwrap();
         let (loads, connections) = thread::scope(|scope| {

@@ -155,7 +155,7 @@ pub struct DeviceState {
     pub dns: bool,
     /// Whether the veth pair between the node and its tasks exists and is up.
     pub host: bool,
-    /// Whether the TAP device for encrypted networks exists and is up.
+    /// Whether the TAP device for encrypted traffic exists and is up.
     pub encryption: bool,
     /// The veth pairs that connect local tasks to their networks.
     pub endpoints: BTreeMap<EndpointId, EndpointDevice>,
@@ -286,7 +286,7 @@ pub enum DeviceOperation {
     AddDns,
     /// Creates the veth pair between the node and its tasks.
     AddHost,
-    /// Creates the TAP device for encrypted networks.
+    /// Creates the TAP device for encrypted traffic.
     AddEncryption,
     /// Creates a veth pair and configures the task's end. The host end stays down.
     AddEndpoint(EndpointId, EndpointDevice),
@@ -304,7 +304,7 @@ pub enum DeviceOperation {
     DeleteDns,
     /// Deletes the veth pair between the node and its tasks.
     DeleteHost,
-    /// Deletes the TAP device for encrypted networks.
+    /// Deletes the TAP device for encrypted traffic.
     DeleteEncryption,
     /// Deletes the VXLAN device.
     DeleteOverlay,

@@ -19,7 +19,7 @@ use crate::desired::{EndpointId, Protocol, Vni};
 pub enum MapKey {
     /// The single entry that holds this node's settings.
     Config,
-    /// The single entry that holds the interface index of the TAP device for encrypted networks.
+    /// The single entry that holds the interface index of the TAP device for encrypted traffic.
     EncryptionDevice,
     /// The single entry that holds the index of the interface on which the node receives packets from its tasks.
     HostDevice,
@@ -54,7 +54,7 @@ pub enum MapKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MapValue {
     Config(NodeConfig),
-    /// Interface index of the TAP device for encrypted networks.
+    /// Interface index of the TAP device for encrypted traffic.
     EncryptionDevice(u32),
     /// Index of the interface on which the node receives packets from its tasks.
     HostDevice(u32),

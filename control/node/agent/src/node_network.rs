@@ -17,7 +17,7 @@ pub struct DesiredNetwork {
     pub state: DesiredState,
     /// The DNS table.
     pub names: Arc<Table>,
-    /// Encryption settings, if the node has an encrypted network.
+    /// Encryption settings, if the node encrypts any traffic.
     pub encryption: Option<DesiredEncryption>,
 }
 

@@ -4,16 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use mesh_core::assignment::{AssignmentSet, EndpointView, PeerView};
-use mesh_core::encryption::Stage;
+use mesh_core::encryption::{ENCRYPTION_VERSION, Stage};
 use mesh_core::id::{NetworkId, NodeId};
-use mesh_core::version::ClusterVersion;
 use mesh_dataplane::desired::Encryption;
 use mesh_encryption::{PeerSettings, PublicKey, Settings};
 
 use crate::facts::{LocalTask, NodeFacts};
-
-/// The cluster version from which the tunnel carries probes and published ports.
-const FRAMING_VERSION: ClusterVersion = 3;
 
 fn is_encrypted(set: &AssignmentSet, network: NetworkId) -> bool {
     set.networks.get(&network).is_some_and(|view| view.encrypted)
@@ -26,7 +22,7 @@ pub(crate) fn is_protected(set: &AssignmentSet, view: &EndpointView) -> bool {
 
 /// Returns [`is_protected`] for a local task's endpoint in `network`, which the managers may no longer list.
 pub(crate) fn is_protected_here(set: &AssignmentSet, task: &LocalTask, network: NetworkId) -> bool {
-    let is_published = set.role_spec.cluster_version >= FRAMING_VERSION
+    let is_published = set.role_spec.cluster_version >= ENCRYPTION_VERSION
         && set.networks.get(&network).is_some_and(|view| view.ingress);
     task.endpoints.iter().any(|it| (is_published || it.network == network) && is_encrypted(set, it.network))
 }
@@ -68,7 +64,7 @@ impl DesiredEncryption {
             PeerSettings {
                 keys: keys(peer),
                 mtu: node.path_mtu,
-                is_legacy: set.role_spec.cluster_version < FRAMING_VERSION,
+                is_legacy: set.role_spec.cluster_version < ENCRYPTION_VERSION,
                 candidates: own
                     .iter()
                     .chain(node.manager_addresses.iter().filter(|_| is_relay(id)))

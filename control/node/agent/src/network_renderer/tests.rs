@@ -2,6 +2,7 @@
 //! updates must give the same result as a computation from scratch.
 
 use mesh_core::assignment::{EndpointView, ServiceView};
+use mesh_core::encryption::Stage;
 use mesh_core::id::TaskId;
 use mesh_core::name;
 use mesh_dataplane::Reachability;
@@ -9,6 +10,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
+use crate::facts::Tunnel;
 use crate::samples::{self, BACK, FRONT, HERE, INGRESS, THERE, WEB, address, net};
 
 /// A `NetworkRenderer` together with the network configuration that its incremental updates have built so far.
@@ -98,7 +100,7 @@ fn incremental_network_updates_match_computation_from_scratch() {
         let id = ServiceId::from_bits(1_000 + u128::from(service));
         let name = random.random_bool(0.6).then(|| NAMES[random.random_range(0..NAMES.len())].to_owned());
         let kept = (net(FRONT), address(9, endpoint));
-        match random.random_range(0..14) {
+        match random.random_range(0..17) {
             0..=1 => put_service(&mut set, service, name.into_iter().collect()),
             2 => {
                 set.services.remove(&id);
@@ -108,6 +110,7 @@ fn incremental_network_updates_match_computation_from_scratch() {
                 let network = [FRONT, FRONT, BACK, INGRESS][random.random_range(0..4)];
                 let view = put_endpoint(&mut set, endpoint, service, network);
                 (view.hostname, view.active) = (name, random.random_bool(0.8));
+                view.is_encrypted = network == INGRESS && random.random();
                 (view.leaves, view.node_is_away) = (random.random_bool(0.2), random.random_bool(0.2));
             }
             6..=7 => drop(set.endpoints.remove(&EndpointId(1_000 + u32::from(endpoint)))),
@@ -125,6 +128,14 @@ fn incremental_network_updates_match_computation_from_scratch() {
             12 => {
                 let reachability = [Reachability::Lost, Reachability::Reachable][random.random_range(0..2)];
                 facts.peers.insert(NodeId::from_bits(THERE), reachability);
+            }
+            13 => {
+                set.settings.encryption = [Stage::Off, Stage::Preparing, Stage::On][random.random_range(0..3)];
+            }
+            14 => set.role_spec.cluster_version = random.random_range(2..=3),
+            15 => {
+                let tunnel = Tunnel::Encrypted(set.peers[&NodeId::from_bits(THERE)].address);
+                facts.dead_tunnels = &facts.dead_tunnels ^ &[tunnel].into();
             }
             _ => {
                 set.services =

@@ -236,7 +236,7 @@ impl<'a> Connection<'a> {
         let previous = self.described.clone();
         let describer = self.keeper.settings.describer.clone();
         // Send the manager the node's current engine labels as well as the listening ports. The labels contain this
-        // node's public keys for encrypted networks, and other nodes may be waiting for those keys.
+        // node's public keys for encrypted traffic, and other nodes may be waiting for those keys.
         let scan = move || NodeDescription {
             listening: listening::now(),
             engine_labels: describer.engine_labels(),
