@@ -152,6 +152,7 @@ test-encryption: root ## capture an encrypted cluster's traffic, and switch, upg
 	@.ci/setup tests
 	@cargo build $(WORKSPACE) --bins --test lab
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture cluster_encryption:: upgrade::encryption_
+	@MESH_LAB_ENCRYPTION=on $(AS_ROOT) $(TEST) --test lab -- failover:: ingress:: lost_nodes:: policy_bypass:: vip:: weights::
 
 .PHONY: test-dashboard
 test-dashboard: export MESH_LAB_TMPFS ?= true

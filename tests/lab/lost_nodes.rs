@@ -31,6 +31,10 @@ fn wait_for_probes(lab: &Lab) {
         let answers = lab.client(|| (0..30).map(|_| whoami(on(2, 8080)).ok()).collect::<Option<Vec<_>>>())?;
         answers.iter().any(|answer| answer["node"] == "n3").then_some(())
     });
+    if lab.api(2, "/mesh/v1/paths")[0]["EncryptsAll"] == true {
+        // The probes travel inside the tunnel, and `n3` would get no requests unless it had replied to them.
+        return;
+    }
     let answered = || lab.api(3, "/mesh/v1/counters")["Paths"]["probe"]["Packets"].as_u64().unwrap_or(0);
     let before = answered();
     lab.wait("n3 to reply to probes", || (answered() > before + 10).then_some(()));

@@ -68,7 +68,9 @@ pub struct Args {
 
 /// Runs the DNS server process, as [`mesh_helper::server::main`] describes.
 pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    mesh_helper::server::main::<Server, _>(arguments, sockets::open_for_tasks, Resources::open)
+    mesh_helper::server::main::<Server, _>(arguments, sockets::open_for_tasks, |_, args| {
+        Resources::open(args)
+    })
 }
 
 struct Resources {

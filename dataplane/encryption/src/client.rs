@@ -1,22 +1,26 @@
 //! Describes the encryption server to [`mesh_helper`], through which meshd starts, configures and stops it.
 
 use std::ffi::OsString;
-use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
 
 use mesh_abi::encryption::ENCRYPTION_PORT;
 use mesh_helper::{Helper, Location, OWN_EXECUTABLE};
 
 use crate::protocol::{PROTOCOL, SUBCOMMAND, Settings, Status};
+use crate::wire::ANY;
 
 /// The settings with which an encryption server process is started.
 #[derive(Debug, Clone)]
 pub struct Launch(Location);
 
 impl Launch {
-    /// Describes a server that has the control socket `control` and listens on all addresses.
-    pub fn new(control: PathBuf) -> Self {
-        Self(Location { control, listen: (Ipv6Addr::UNSPECIFIED, ENCRYPTION_PORT).into(), netns: None })
+    /// Describes a server for `settings` that has the control socket `control`.
+    ///
+    /// The server listens on all addresses, except while the cluster can be downgraded. A meshd of release 0.2.0 binds
+    /// the wildcard address itself, and would take the datagrams until it has replaced the server.
+    pub fn new(control: PathBuf, settings: &Settings) -> Self {
+        let only = settings.source.filter(|_| settings.peers.values().any(|peer| peer.is_legacy));
+        Self(Location { control, listen: (only.unwrap_or(ANY), ENCRYPTION_PORT).into(), netns: None })
     }
 }
 

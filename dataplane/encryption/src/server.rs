@@ -24,11 +24,13 @@ pub fn main(
     open_device: fn() -> io::Result<File>,
 ) -> ExitCode {
     let failed = || Error::io(format!("listen on port {ENCRYPTION_PORT}/udp"));
-    let listen = |_: &Location| {
-        let wire = Wire::bind().map_err(failed())?;
+    let listen = |location: &Location| {
+        let wire = Wire::bind(location.listen.ip()).map_err(failed())?;
         Ok([open_device().map_err(Error::io("open the TAP device"))?.into(), wire.0.into()])
     };
-    mesh_helper::server::main::<Server, ()>(arguments, listen, |()| Wire::bind_second().map_err(failed()))
+    mesh_helper::server::main::<Server, ()>(arguments, listen, |location, ()| {
+        Wire::bind_second(location.listen.ip()).map_err(failed())
+    })
 }
 
 struct Server {

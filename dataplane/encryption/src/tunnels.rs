@@ -17,7 +17,7 @@ use crate::framing::FRAME_MAX;
 use crate::path::ROUND;
 use crate::protocol::{Settings, Status};
 use crate::router::Router;
-use crate::wire::Wire;
+use crate::wire::{ANY, Wire};
 
 /// Maximum number of frames of each kind that are encrypted in a turn of the event loop.
 const TURN: usize = 32;
@@ -58,7 +58,7 @@ pub struct Tunnels {
 impl Tunnels {
     /// Binds the UDP sockets in the calling thread's network namespace. The TAP `device` must be non-blocking.
     pub fn open(device: File) -> io::Result<Self> {
-        Ok(Self::new(device, Wire::bind()?, Wire::bind_second()?))
+        Ok(Self::new(device, Wire::bind(ANY)?, Wire::bind_second(ANY)?))
     }
 
     pub(crate) fn new(device: File, first: Wire, (second, random): (Wire, u32)) -> Self {

@@ -25,19 +25,22 @@ use crate::router::TAG_MASK;
 /// Size of a socket's send and receive buffers, in bytes.
 const SOCKET_BUFFER_SIZE: usize = 8 << 20;
 
+/// The address that stands for all addresses of both families.
+pub const ANY: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
+
 /// Reserves the UDP port for encrypted traffic, so that other users cannot bind it while the returned sockets are open.
 /// Close the sockets once an encryption server runs, because they would receive that server's datagrams.
 pub fn hold_port() -> Vec<UdpSocket> {
     // A dual-stack socket would join the server's sockets and change their order.
-    [Some(true), None].into_iter().flat_map(bind).collect()
+    [ANY, Ipv4Addr::UNSPECIFIED.into()].into_iter().flat_map(|address| bind(address, true)).collect()
 }
 
-/// Binds the encryption port with an IPv6 socket, or with an IPv4 socket if `only_v6` is `None`.
-fn bind(only_v6: Option<bool>) -> io::Result<UdpSocket> {
-    let any = only_v6.map_or(Ipv4Addr::UNSPECIFIED.into(), |_| Ipv6Addr::UNSPECIFIED.into());
-    let address = SocketAddr::new(any, ENCRYPTION_PORT);
+fn bind(address: IpAddr, only_v6: bool) -> io::Result<UdpSocket> {
+    let address = SocketAddr::new(address, ENCRYPTION_PORT);
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
-    only_v6.map_or(Ok(()), |only_v6| socket.set_only_v6(only_v6))?;
+    if address.is_ipv6() {
+        socket.set_only_v6(only_v6)?;
+    }
     // Only sockets of the same Unix user can share the port.
     socket.set_reuse_port(true)?;
     socket.bind(&address.into())?;
@@ -49,9 +52,11 @@ pub struct Wire(pub UdpSocket);
 
 impl Wire {
     /// Binds a socket in the calling thread's network namespace. Requires `CAP_NET_ADMIN`.
-    pub fn bind() -> io::Result<Self> {
-        let socket = match bind(Some(false)) {
-            Err(error) if error.raw_os_error() == Some(Errno::EAFNOSUPPORT as i32) => bind(None)?,
+    pub fn bind(address: IpAddr) -> io::Result<Self> {
+        let socket = match bind(address, false) {
+            Err(error) if error.raw_os_error() == Some(Errno::EAFNOSUPPORT as i32) => {
+                bind(Ipv4Addr::UNSPECIFIED.into(), false)?
+            }
             bound => bound?,
         };
         socket.set_nonblocking(true)?;
@@ -73,9 +78,9 @@ impl Wire {
     ///
     /// The kernel then queues datagrams with the tag on one socket, and all others on the other socket. A flood from a
     /// machine that cannot see the tunnel's traffic therefore displaces neither data nor handshake responses.
-    pub fn bind_second() -> io::Result<(Self, u32)> {
+    pub fn bind_second(address: IpAddr) -> io::Result<(Self, u32)> {
         // The tag is never 0, which is the most likely value in a flood.
-        let (wire, random) = (Self::bind()?, rand::random_range(!TAG_MASK + 1..=u32::MAX));
+        let (wire, random) = (Self::bind(address)?, rand::random_range(!TAG_MASK + 1..=u32::MAX));
         // Classic BPF (`Documentation/networking/filter.rst`). The little-endian receiver index is at offset 8 of a
         // handshake response, whose type is 2, and otherwise at offset 4. An initiation, of type 1, has none.
         let mut program = [

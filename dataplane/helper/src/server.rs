@@ -92,7 +92,7 @@ struct CommandLine<A: clap::Args> {
 pub fn main<S: Service, A: clap::Args>(
     arguments: impl IntoIterator<Item = OsString>,
     listen: impl FnOnce(&Location) -> Result<Descriptors, Error>,
-    open: impl FnOnce(A) -> Result<S::Resources, Error>,
+    open: impl FnOnce(&Location, A) -> Result<S::Resources, Error>,
 ) -> ExitCode {
     let CommandLine { location, standby, own } = match CommandLine::try_parse_from(arguments) {
         Ok(line) => line,
@@ -104,7 +104,7 @@ pub fn main<S: Service, A: clap::Args>(
     let ended = if standby {
         crate::client::standby::run::<S::Helper>(location)
     } else {
-        run::<S>(&location, listen, || open(own))
+        run::<S>(&location, listen, || open(&location, own))
     };
     let Err(error) = ended else { return ExitCode::SUCCESS };
     tracing::error!(%error, "cannot start the {}", S::Helper::NAME);

@@ -280,7 +280,7 @@ impl Reconciler {
         } else if self.ring.due_in(self.rotation, now()) == Some(Duration::ZERO) {
             self.ring = publish(self.ring.rotated(rand::random()), &self.file, &self.describer);
         }
-        let launch = Launch::new(self.control.clone());
+        let launch = Launch::new(self.control.clone(), &desired.settings);
         if !self.held_port.is_empty() {
             // Release the port after the server has bound it, but before the server expects a datagram.
             self.server.publish(launch.clone(), Arc::default()).await?;

@@ -130,7 +130,8 @@ fn incremental_network_updates_match_computation_from_scratch() {
                 facts.peers.insert(NodeId::from_bits(THERE), reachability);
             }
             13 => {
-                set.settings.encryption = [Stage::Off, Stage::Preparing, Stage::On][random.random_range(0..3)];
+                set.settings.encryption =
+                    [Stage::Off, Stage::Preparing, Stage::On][random.random_range(0..3)];
             }
             14 => set.role_spec.cluster_version = random.random_range(2..=3),
             15 => {
