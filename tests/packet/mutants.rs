@@ -173,8 +173,8 @@ const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "forged reply reaches a host process",
         file: "hooks/ingress.rs",
-        original: "None if own_client ||",
-        replacement: "None if",
+        original: "None if own_client =>",
+        replacement: "None if false =>",
     },
     Mutant {
         name: "packet quoted in an ICMP error not rewritten",
