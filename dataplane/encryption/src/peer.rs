@@ -34,11 +34,10 @@ pub struct Pair {
 }
 
 impl Pair {
-    pub fn new(own: &PrivateKey, theirs: PublicKey, index: u32) -> Self {
-        let keys = (own.public(), theirs);
+    pub fn new(own: &PrivateKey, keys: (PublicKey, PublicKey), index: u32) -> Self {
         // The router has already limited the rate of a handshake when it has identified the sender.
         let unlimited = Arc::new(RateLimiter::new(&keys.0.0.into(), u64::MAX));
-        let tunnel = Tunn::new(own.secret(), theirs.0.into(), None, None, index, Some(unlimited));
+        let tunnel = Tunn::new(own.secret(), keys.1.0.into(), None, None, index, Some(unlimited));
         Self { keys, index, tunnel, initiated: None }
     }
 

@@ -116,7 +116,7 @@ impl Router {
                     let index = |step| (self.random & TAG_MASK) >> 8 | ((self.last_pair + step) % MAX_PAIRS);
                     self.last_pair = (1..=MAX_PAIRS).map(index).find(|it| !self.owners.contains_key(it))?;
                     self.owners.insert(self.last_pair, *number);
-                    Some(Pair::new(&own.private, theirs, self.last_pair))
+                    Some(Pair::new(&own.private, (own.public, theirs), self.last_pair))
                 }));
             }
             let direct =

@@ -6,6 +6,7 @@
 pub mod desired;
 mod key_ring;
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -253,13 +254,14 @@ impl Reconciler {
     /// Reports this node's progress to the leader, which advances the stage (`mesh_core::encryption`).
     fn report_stage(&self, desired: Option<&DesiredEncryption>, probed: &Status) {
         let stage = desired.map(|it| it.stage).filter(|stage| *stage != Stage::Off);
+        let has_ipsec = LazyCell::new(|| {
+            Netns::current().is_ok_and(|it| Netlink::open(&it).is_ok_and(|it| it.has_ipsec_policies()))
+        });
         let replies = |peer: &Ipv4Addr| match self.paths.borrow().get(peer) {
             _ if stage != Some(Stage::Releasing) => probed.get(peer).is_some_and(PeerStatus::is_up),
             Some(path) => path.round_trip.is_some() && !path.faults.contains(&PathFault::Checksums),
             // A node with IPsec cannot check its VXLAN paths.
-            None => {
-                Netns::current().is_ok_and(|it| Netlink::open(&it).is_ok_and(|it| it.has_ipsec_policies()))
-            }
+            None => *has_ipsec,
         };
         let awaited = desired.iter().flat_map(|it| &it.awaited).copied();
         let unreachable = awaited.filter(|peer| !replies(peer)).take(REPORTED_MAX).collect();
