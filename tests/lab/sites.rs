@@ -165,7 +165,10 @@ impl Sites {
     fn check_policy(&self) {
         let lab = &self.lab;
         let options = "--mode global --allow-from web3 -p 7070:80 -p mode=host,published=7071,target=80";
+        let is_warned = || format!("{:?}", lab.ctl(&["doctor"])).contains("can bypass mesh.allow");
+        assert!(!is_warned());
         create(lab, "db", self.tasks.len(), options);
+        assert!(is_warned());
         let public: Vec<_> = self.public_nodes().flat_map(|node| [on(node, 7070), on(node, 7071)]).collect();
         for target in &public {
             lab.wait("the client to be served", || lab.client(|| whoami(*target)).ok());

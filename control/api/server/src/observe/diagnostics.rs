@@ -15,8 +15,11 @@ use mesh_core::encryption::{Stage, is_public};
 use mesh_core::label_findings::LabelFindings;
 use mesh_core::object::{Node, NodeDescription, NodeState};
 use mesh_core::object::{Task, VOLUME_IDENTITY_VERSION};
+use mesh_core::policy;
+use mesh_core::port::Protocol;
 use mesh_core::store::Store;
 use mesh_dataplane::PathStatuses;
+use mesh_policy::Label;
 use mesh_rpc::clock::now;
 use tokio::time::timeout;
 
@@ -109,6 +112,34 @@ fn unfinished_switch(store: &Store) -> Option<String> {
     })
 }
 
+/// Returns a warning if `node` is behind NAT and a service relies on `mesh.allow` to keep tasks from a published port.
+fn unguarded_nat(store: &Store, node: &Node) -> Option<String> {
+    let address = node.status.nat_addr?;
+    let mut published = store.services().filter(|service| !service.endpoint.ports.is_empty());
+    let service = published
+        .find(|it| policy::of_service(it, policy::default_mode(store), &[Label::Allow]).is_some())?;
+    Some(format!(
+        "the node is behind NAT at {address}; if its router forwards published ports from another address, tasks \
+         can bypass mesh.allow there; restrict services such as {} with mesh.clients",
+        service.spec.name
+    ))
+}
+
+/// Returns a warning if `node` advertises a public address and a service publishes a port to all clients.
+fn open_to_internet(store: &Store, node: &Node) -> Option<String> {
+    let address = Some(node.status.addr).filter(|address| is_public(*address))?;
+    let service = store.services().find(|service| {
+        let (labels, mut ports) = (service.spec.labels.parsed(), service.endpoint.ports.iter());
+        (labels.audit || labels.rules(Label::Clients).is_none())
+            && ports.any(|it| !labels.is_loopback_only(it.published.get(), it.protocol == Protocol::Udp))
+    })?;
+    Some(format!(
+        "{address} is a public address, and published ports such as those of {} bypass the host's firewall; \
+         restrict private services with mesh.clients",
+        service.spec.name
+    ))
+}
+
 /// Returns a warning if `node` exchanges plaintext task traffic on a public address.
 fn public_plaintext(store: &Store, node: &Node) -> Option<String> {
     let address = node.status.data_path_addr;
@@ -137,6 +168,8 @@ async fn gather(cluster: impl Cluster) -> Vec<Diagnostics> {
     for (node, report) in nodes.iter().zip(&mut reports) {
         complete_paths(&directory, node, &mut report.paths);
         report.advice.extend(public_plaintext(&store, node));
+        report.advice.extend(unguarded_nat(&store, node));
+        report.advice.extend(open_to_internet(&store, node));
     }
     // The remaining findings belong to no single node, so the first report lists them.
     if let Some(report) = reports.first_mut() {
