@@ -1,27 +1,33 @@
 //! Traffic counters and latency histograms for the edges of the service map.
 
-use mesh_abi::edge::{Counter, EdgeCounters, OCTAVES, STEPS, bucket_start};
+use mesh_abi::edge::{Counter, EdgeCounters, OCTAVES, STEPS, bucket_start, latency_bucket};
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 /// Defines [`Counts`] with one field for each listed [`Counter`].
 macro_rules! counts {
-    ($($field:ident: $counter:ident,)*) => {
+    ($($index:literal $field:ident: $counter:ident,)*) => {
         /// The traffic counters of a service map edge over some period. The counters use saturating addition, because a
         /// compromised node can report any value.
-        #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+        #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
         #[serde(default)]
         pub struct Counts {
             $(
                 #[doc = concat!("See [`Counter::", stringify!($counter), "`].")]
+                #[n($index)]
                 pub $field: u64,
             )*
             /// Number of HTTP/1 responses in the status classes 1xx to 5xx.
+            #[n(0)]
             pub responses: [u64; 5],
             /// The time to first byte of the responses.
+            #[n(1)]
             pub latency: Histogram,
             /// Number of TCP connections that are open now. This field and the next are gauges.
+            #[n(2)]
             pub open: u64,
             /// Number of open connections whose request has had no response for [`crate::WAITING_AFTER`].
+            #[n(3)]
             pub waiting: u64,
         }
 
@@ -64,19 +70,19 @@ macro_rules! counts {
 }
 
 counts! {
-    opened: Opened,
-    refused: Refused,
-    unanswered: Unanswered,
-    denied: Denied,
-    reset: Reset,
-    sent: Sent,
-    received: Received,
-    retransmitted: Retransmitted,
-    handshake_micros: HandshakeMicros,
-    aborted: Aborted,
-    abandoned: Abandoned,
-    failed_connections: FailedConnections,
-    latency_micros: LatencyMicros,
+    4 opened: Opened,
+    5 refused: Refused,
+    6 unanswered: Unanswered,
+    7 denied: Denied,
+    8 reset: Reset,
+    9 sent: Sent,
+    10 received: Received,
+    11 retransmitted: Retransmitted,
+    12 handshake_micros: HandshakeMicros,
+    13 aborted: Aborted,
+    14 abandoned: Abandoned,
+    15 failed_connections: FailedConnections,
+    16 latency_micros: LatencyMicros,
 }
 
 fn sum(values: impl IntoIterator<Item = u64>) -> u64 {
@@ -84,6 +90,14 @@ fn sum(values: impl IntoIterator<Item = u64>) -> u64 {
 }
 
 impl Counts {
+    /// Counts a response with the HTTP `status`, whose first byte took `latency`.
+    pub fn record_response(&mut self, status: u16, latency: std::time::Duration) {
+        let micros = u32::try_from(latency.as_micros()).unwrap_or(u32::MAX);
+        self.responses[usize::from(status / 100).clamp(1, 5) - 1] += 1;
+        self.latency_micros = self.latency_micros.saturating_add(micros.into());
+        self.latency.add_bucket(latency_bucket(micros).try_into().unwrap_or(u8::MAX), 1);
+    }
+
     /// Returns the number of HTTP/1 responses.
     pub fn response_count(&self) -> u64 {
         sum(self.responses)
@@ -117,17 +131,21 @@ impl Counts {
 }
 
 /// A sparse latency histogram, with the buckets of [`mesh_abi::edge::latency_bucket`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Histogram(Vec<(u8, u64)>);
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+pub struct Histogram(#[n(0)] Vec<(u8, u64)>);
 
 impl Histogram {
     /// Merges `other` into this histogram. The buckets of `other` may be unsorted. Out-of-range buckets are ignored.
     fn add(&mut self, other: &Self) {
         for (bucket, count) in other.0.iter().filter(|(bucket, _)| usize::from(*bucket) < OCTAVES * STEPS) {
-            match self.0.binary_search_by_key(bucket, |(own, _)| *own) {
-                Ok(index) => self.0[index].1 = self.0[index].1.saturating_add(*count),
-                Err(index) => self.0.insert(index, (*bucket, *count)),
-            }
+            self.add_bucket(*bucket, *count);
+        }
+    }
+
+    fn add_bucket(&mut self, bucket: u8, count: u64) {
+        match self.0.binary_search_by_key(&bucket, |(own, _)| *own) {
+            Ok(index) => self.0[index].1 = self.0[index].1.saturating_add(count),
+            Err(index) => self.0.insert(index, (bucket, count)),
         }
     }
 
@@ -162,8 +180,6 @@ impl Histogram {
 
 #[cfg(test)]
 mod tests {
-    use mesh_abi::edge::latency_bucket;
-
     use super::*;
 
     fn with_latencies(latencies: &[(u32, u64)]) -> Counts {

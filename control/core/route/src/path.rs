@@ -1,0 +1,123 @@
+//! The paths of routes and requests.
+//!
+//! Servers disagree on what a path means. Some decode `%2F`, merge slashes, ignore case or drop `;parameters`. A request
+//! is routed by its path in the normal form of RFC 3986, and [`crate::select`] also considers the most lenient reading.
+
+use std::str::FromStr;
+
+use minicbor::{Decode, Encode};
+use percent_encoding::percent_decode_str;
+
+use crate::SyntaxError;
+
+/// A request path that a server could read as a path of another route. The gateway responds with status 400.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the path is malformed, or a server could read it as the path of another route")]
+pub struct AmbiguousPath;
+
+/// The path of a route, without a trailing slash. It matches whole segments, and the empty prefix matches every path.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+#[cbor(transparent)]
+pub struct Prefix(#[n(0)] String);
+
+impl Prefix {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns `path` without this prefix, or `None` if the prefix does not match. The result starts with a slash.
+    pub fn strip<'a>(&self, path: &'a str) -> Option<&'a str> {
+        let rest = path.strip_prefix(&self.0)?;
+        if rest.is_empty() { Some("/") } else { rest.starts_with('/').then_some(rest) }
+    }
+
+    /// Returns whether any server could read `path` as being under this prefix.
+    pub(crate) fn may_match(&self, path: &str) -> bool {
+        let decoded = percent_decode_str(path).decode_utf8_lossy();
+        // A parameter ends at an encoded slash only if the server decodes the path first.
+        let bare: Vec<_> = path.split('/').filter_map(|segment| segment.split(';').next()).collect();
+        [decoded, percent_decode_str(&bare.join("/")).decode_utf8_lossy()].iter().any(|path| {
+            let mut segments = lenient_segments(path);
+            lenient_segments(&self.0)
+                .all(|own| segments.next().is_some_and(|it| it.eq_ignore_ascii_case(own)))
+        })
+    }
+}
+
+impl FromStr for Prefix {
+    type Err = SyntaxError;
+
+    fn from_str(text: &str) -> Result<Self, SyntaxError> {
+        let text = text.strip_suffix('/').unwrap_or(text);
+        let is_segment =
+            |segment: &str| !matches!(segment, "" | "." | "..") && segment.bytes().all(is_unreserved);
+        let mut segments = text.split('/');
+        let is_valid = text.len() <= 255 && segments.next() == Some("") && segments.all(is_segment);
+        is_valid.then(|| Self(text.to_owned())).ok_or(SyntaxError::Path)
+    }
+}
+
+/// The path of a request, without dot segments and encoded unreserved characters (RFC 3986, section 6.2.2).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RequestPath(String);
+
+impl RequestPath {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl FromStr for RequestPath {
+    type Err = AmbiguousPath;
+
+    /// Normalises a path without a query. Fails for an invalid escape, and for a hidden dot segment such as `..%2F`.
+    fn from_str(text: &str) -> Result<Self, AmbiguousPath> {
+        let mut path = String::with_capacity(text.len());
+        let mut ends_in_dots = false;
+        for segment in text.strip_prefix('/').ok_or(AmbiguousPath)?.split('/') {
+            let start = path.len();
+            path.push('/');
+            decode_unreserved(segment, &mut path).ok_or(AmbiguousPath)?;
+            let end = match &path[start..] {
+                "/." => start,
+                "/.." => path[..start].rfind('/').unwrap_or(0),
+                _ => path.len(),
+            };
+            ends_in_dots = end < path.len();
+            path.truncate(end);
+        }
+        if ends_in_dots {
+            path.push('/');
+        }
+        let decoded = percent_decode_str(&path).decode_utf8_lossy();
+        if lenient_segments(&decoded).any(|it| matches!(it, "." | "..")) {
+            Err(AmbiguousPath)
+        } else {
+            Ok(Self(path))
+        }
+    }
+}
+
+fn is_unreserved(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"-._~".contains(&byte)
+}
+
+fn decode_unreserved(mut text: &str, output: &mut String) -> Option<()> {
+    while let Some(start) = text.find('%') {
+        let escape =
+            text.get(start..start + 3).filter(|it| it.bytes().skip(1).all(|it| it.is_ascii_hexdigit()))?;
+        output.push_str(&text[..start]);
+        match percent_decode_str(escape).next()? {
+            byte if is_unreserved(byte) => output.push(byte.into()),
+            _ => output.push_str(escape),
+        }
+        text = &text[start + 3..];
+    }
+    output.push_str(text);
+    Some(())
+}
+
+fn lenient_segments(decoded: &str) -> impl Iterator<Item = &str> {
+    let names = decoded.split(['/', '\\']).filter_map(|segment| segment.split([';', '\0', '?', '#']).next());
+    names.map(str::trim).filter(|name| !name.is_empty())
+}

@@ -1,0 +1,41 @@
+//! Selects the route of a request.
+
+use crate::{AmbiguousPath, RequestPath, Route};
+
+/// Returns the candidate with the longest path that matches `path`. An exact host wins among equal paths.
+///
+/// `candidates` are the routes of the request's host and of its [wildcard](crate::Host::wildcard). `describe` returns a
+/// candidate's service name and route. Fails if the request could bypass the access rules of another route.
+pub fn select<'a, T>(
+    candidates: impl Iterator<Item = &'a T> + Clone,
+    path: &RequestPath,
+    describe: impl Fn(&'a T) -> (&'a str, &'a Route),
+) -> Result<Option<&'a T>, AmbiguousPath> {
+    let path = path.as_str();
+    let length = |route: &Route| route.path.as_str().len();
+    let rank = |route: &Route| (length(route), !route.host.is_wildcard());
+    let matching = candidates.clone().filter_map(|it| Some((it, describe(it).1.path.strip(path)?)));
+    let Some((best, rest)) = matching.max_by_key(|(it, _)| rank(describe(it).1)) else { return Ok(None) };
+    let (service, route) = describe(best);
+    let is_bypassed = |(other_service, other): (&str, &Route)| {
+        let is_longer = || rank(other) >= rank(route) && other.path.may_match(path);
+        let is_uncovered = || {
+            route.options.strip_prefix
+                && !other.options.strip_prefix
+                && (service, route.port) == (other_service, other.port)
+                && length(other) > 0
+                && other.path.may_match(rest)
+        };
+        has_other_rules(other, route) && (is_longer() || is_uncovered())
+    };
+    if candidates.map(&describe).any(is_bypassed) { Err(AmbiguousPath) } else { Ok(Some(best)) }
+}
+
+/// Returns whether `route` restricts access in a way that `selected` does not.
+fn has_other_rules(route: &Route, selected: &Route) -> bool {
+    let (own, other) = (&route.options, &selected.options);
+    (route.disabled.is_some() && selected.disabled.is_none())
+        || (own.basic_auth.is_some() && own.basic_auth != other.basic_auth)
+        || (own.forward_auth.is_some() && own.forward_auth != other.forward_auth)
+        || (own.clients.is_some() && own.clients != other.clients)
+}

@@ -1,0 +1,194 @@
+//! The table that meshd sends to the gateway, and the gateway's reports. [`mesh_helper::protocol`] defines the framing.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use ipnet::IpNet;
+use mesh_policy::RuleList;
+use mesh_route::{Host, Routing};
+use mesh_traffic::Counts;
+use minicbor::{Decode, Encode};
+
+/// The configuration of a gateway. Edit a clone of the previous table, so that [`Table::update`] skips shared entries.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Table {
+    pub settings: Settings,
+    /// The services that use the gateway, by name.
+    pub services: OrdMap<String, Service>,
+    /// The certificate of each host. A host without an entry uses the entry of its wildcard.
+    pub certificates: OrdMap<Host, Certificate>,
+}
+
+impl Table {
+    /// Returns the update that turns `previous` into this table. Without `previous`, the update replaces any table.
+    pub fn update(&self, previous: Option<&Self>) -> Update {
+        fn changes<K: Ord + Clone, V: PartialEq + Clone>(
+            old: &OrdMap<K, V>,
+            new: &OrdMap<K, V>,
+        ) -> BTreeMap<K, Option<V>> {
+            let entries = old.diff(new).map(|item| match item {
+                DiffItem::Add(key, value) | DiffItem::Update { new: (key, value), .. } => {
+                    (key.clone(), Some(value.clone()))
+                }
+                DiffItem::Remove(key, _) => (key.clone(), None),
+            });
+            entries.collect()
+        }
+        let empty = Self::default();
+        let old = previous.unwrap_or(&empty);
+        Update {
+            is_complete: previous.is_none(),
+            settings: self.settings.clone(),
+            services: changes(&old.services, &self.services),
+            certificates: changes(&old.certificates, &self.certificates),
+        }
+    }
+}
+
+/// The changes to a [`Table`]. `None` removes an entry.
+#[derive(Debug, Clone, Encode, Decode)]
+pub struct Update {
+    /// Whether all entries that this update does not list are removed.
+    #[n(0)]
+    pub is_complete: bool,
+    #[n(1)]
+    pub settings: Settings,
+    #[n(2)]
+    pub services: BTreeMap<String, Option<Service>>,
+    #[n(3)]
+    pub certificates: BTreeMap<Host, Option<Certificate>>,
+}
+
+/// The settings that apply to all routes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Settings {
+    /// The port in redirects to HTTPS.
+    #[n(0)]
+    pub https_port: u16,
+    /// The proxies whose forwarding headers are believed.
+    #[cbor(n(1), with = "mesh_encoding::foreign")]
+    pub trusted_proxies: Vec<IpNet>,
+    /// Whether the trusted proxies start each connection with a PROXY protocol header, instead of setting headers.
+    #[n(2)]
+    pub proxy_protocol: bool,
+    /// The key authorization of each pending HTTP-01 challenge, by token (RFC 8555, section 8.3).
+    #[n(3)]
+    pub challenges: BTreeMap<String, String>,
+}
+
+/// The routes and tasks of one service.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Service {
+    #[n(0)]
+    pub routing: Routing,
+    /// The rules of `mesh.clients`.
+    #[n(1)]
+    pub clients: Option<RuleList>,
+    /// The secrets for basic authentication, by name. A route whose secret is missing is disabled.
+    #[n(2)]
+    pub secrets: BTreeMap<String, Secret>,
+    /// The tasks. Removing a task aborts the requests that are waiting for it.
+    #[n(3)]
+    pub backends: Vec<Backend>,
+    /// Whether all requests from one client address go to the same task.
+    #[n(4)]
+    pub affinity: bool,
+    /// Whether each request goes to the task with the fewest requests in flight.
+    #[n(5)]
+    pub least_requests: bool,
+}
+
+/// A task that receives requests.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Backend {
+    /// The task's name, which is unique in the cluster.
+    #[n(0)]
+    pub task: String,
+    #[n(1)]
+    pub address: IpAddr,
+    /// The version of the task's spec.
+    #[n(2)]
+    pub version: u64,
+    /// The relative share of requests, which includes the canary's share.
+    #[n(3)]
+    pub weight: u64,
+    #[n(4)]
+    pub role: Role,
+}
+
+/// The requests that a task receives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Role {
+    #[n(0)]
+    Preferred,
+    /// The task is healthy, but in another zone or on another node. It receives sticky requests and retries.
+    #[n(1)]
+    Reserve,
+    /// The task receives no new requests, and each connection to it closes once it is idle.
+    #[n(2)]
+    Draining,
+}
+
+/// A certificate chain and its private key, both in PEM.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Certificate {
+    #[n(0)]
+    pub chain: String,
+    #[n(1)]
+    pub key: Secret,
+}
+
+/// A text that `Debug` hides.
+#[derive(Clone, PartialEq, Eq, Encode, Decode)]
+#[cbor(transparent)]
+pub struct Secret(#[n(0)] pub String);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(…)")
+    }
+}
+
+/// The entries of the table that the gateway cannot serve, with the reason.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Status {
+    /// The disabled routes, by `HOST[/PATH]`.
+    #[n(0)]
+    pub routes: BTreeMap<String, String>,
+    #[n(1)]
+    pub certificates: BTreeMap<Host, String>,
+}
+
+/// The gateway's activity since its previous report.
+#[derive(Debug, Clone, Default, Encode, Decode)]
+pub struct Report {
+    /// The outcome of each request's first attempt. `open` and `waiting` are gauges of the requests in flight.
+    #[n(0)]
+    pub traffic: Vec<(Series, Counts)>,
+    /// The clients that have reached their share of connections, requests or password checks.
+    #[n(1)]
+    pub limited: Vec<IpAddr>,
+}
+
+/// The requests that are counted together.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Series {
+    #[n(0)]
+    pub service: String,
+    /// `HOST[/PATH]`, or `*` for the fallback.
+    #[n(1)]
+    pub route: String,
+    /// The port of the tasks.
+    #[n(2)]
+    pub port: u16,
+    /// The name and spec version of the task, or `None` if the gateway responded itself.
+    #[n(3)]
+    pub task: Option<(String, u64)>,
+    /// The client's [group](mesh_abi::edge::client_group).
+    #[n(4)]
+    pub client: u64,
+}

@@ -1,0 +1,3 @@
+//! Proxies HTTP requests to tasks.
+
+pub mod gateway;
