@@ -20,10 +20,10 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use compare::{directory_digest, is_same_work};
-pub use settings::ClusterSettings;
+pub use settings::{ClusterSettings, GatewayView};
 
 use crate::balancing::{Balancing, Canary};
-use crate::content::ContentView;
+use crate::content::{ContentView, Data};
 use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
 use crate::label::DEFAULT_WEIGHT;
 use crate::object::{EndpointId, Task, Vni};
@@ -88,7 +88,7 @@ pub struct AssignmentSet {
     /// again, its entry is removed.
     #[cbor(n(9), with = "mesh_encoding::foreign")]
     pub kept_addresses: OrdMap<(NetworkId, IpAddr), ServiceId>,
-    /// Secrets used by this node's tasks. Secret data is immutable, so comparisons only use the ID.
+    /// Secrets used by this node's tasks and gateway. Secret data is immutable, so comparisons only use the ID.
     #[n(10)]
     pub secrets: BTreeMap<SecretId, ContentView>,
     /// Configs used by this node's tasks. Config data is immutable, so comparisons only use the ID.
@@ -97,6 +97,9 @@ pub struct AssignmentSet {
     /// The network policies of the services that have a task on this node. Services without a policy are omitted.
     #[cbor(n(12), tag(60002), skip_if = "mesh_encoding::is_default")]
     pub policies: BTreeMap<ServiceId, Policy>,
+    /// The gateway's settings, if this node runs the gateway.
+    #[cbor(n(13), tag(60003))]
+    pub gateway: Option<GatewayView>,
 }
 
 /// The names of all networks in the cluster, and hashes of the names of all services.
@@ -319,6 +322,8 @@ pub struct ServiceView {
     /// The part of the service's network policy that restricts the clients of its published ports.
     #[cbor(n(10), tag(60002), skip_if = "mesh_encoding::is_default")]
     pub clients: Option<Policy>,
+    #[cbor(n(11), tag(60003), with = "mesh_encoding::foreign", skip_if = "mesh_encoding::is_default")]
+    pub routing: Arc<mesh_route::Routing>,
 }
 
 /// A published port of a service, as sent to nodes.
@@ -405,6 +410,9 @@ pub struct AssignmentChanges {
     pub configs: BTreeMap<ConfigId, Option<ContentView>>,
     #[cbor(n(13), tag(60002), skip_if = "mesh_encoding::is_default")]
     pub policies: BTreeMap<ServiceId, Option<Policy>>,
+    /// The new gateway settings, if they changed. Without the tuple, both kinds of `None` would have one encoding.
+    #[cbor(n(14), tag(60003))]
+    pub gateway: Option<(Option<GatewayView>,)>,
 }
 
 /// The error returned when an incremental update does not start at the agent's current version.
@@ -433,6 +441,11 @@ impl AssignmentUpdate {
 }
 
 impl AssignmentSet {
+    /// Returns a secret for basic authentication. Assignments that were read from disk contain no secrets.
+    pub fn route_secret(&self, name: &str) -> Option<&Data> {
+        Some(&self.secrets.get(self.gateway.as_ref()?.secrets.get(name)?)?.data)
+    }
+
     /// Returns whether a canary analysis has taken this version of `service` out of the traffic.
     pub fn is_withdrawn(&self, service: ServiceId, spec_version: u64) -> bool {
         self.services.get(&service).is_some_and(|it| it.canary == Some(Canary { spec_version, percent: 0 }))
@@ -490,6 +503,9 @@ impl AssignmentSet {
         self.settings = changes.settings.unwrap_or(self.settings);
         if let Some(role_spec) = changes.role_spec {
             self.role_spec = role_spec;
+        }
+        if let Some((gateway,)) = changes.gateway {
+            self.gateway = gateway;
         }
         merge(&mut self.managers, changes.managers);
         merge(&mut self.tasks, changes.tasks);

@@ -15,6 +15,7 @@
 
 mod convergence;
 mod digests;
+mod gateway;
 mod names;
 mod network_members;
 mod node_view;
@@ -384,8 +385,9 @@ impl Dispatcher {
     }
 
     /// Finds the secrets and configs that each node now needs or no longer needs, and adds these changes to `updates`.
+    /// Also adds the gateway's settings, which name secrets.
     fn queue_secrets_and_configs(&self, entry: Entry<'_>, updates: &mut ChangesByNode, changes: &[Change]) {
-        let mut nodes = BTreeSet::new();
+        let mut nodes = self.queue_gateway(entry, updates, changes);
         for change in changes {
             match change {
                 Change::Task(delta) => {

@@ -57,4 +57,5 @@ pub mod user;
 pub mod version;
 
 pub use mesh_labels as label;
+pub use mesh_route as route;
 pub use orchestrate::Obstacle;

@@ -85,6 +85,16 @@ pub struct ServiceSpec {
 }
 
 impl ServiceSpec {
+    /// Returns the traffic that the gateway sends to the service.
+    pub fn routing(&self) -> &std::sync::Arc<mesh_route::Routing> {
+        &self.labels.parsed().routes.routing
+    }
+
+    /// Returns whether the service has a route or is the fallback.
+    pub fn uses_gateway(&self) -> bool {
+        !self.routing().is_empty()
+    }
+
     /// Returns whether tasks with the spec `task` are pinned to the node that has their local volumes.
     ///
     /// On another node they would start without their data. The [`MOVE_WITHOUT_DATA`](label::MOVE_WITHOUT_DATA) label

@@ -19,6 +19,7 @@ mod kept_addresses;
 mod local_data;
 mod lookup;
 mod read;
+mod routes;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -97,6 +98,7 @@ pub struct Store {
     service_names: OrdMap<Arc<str>, ServiceId>,
     network_names: OrdMap<String, NetworkId>,
     service_networks: OrdSet<(NetworkId, ServiceId)>,
+    routes: routes::RouteIndex,
     slots: OrdSet<(ServiceId, u32, TaskId)>,
     placed: OrdSet<(NodeId, TaskId)>,
     addresses: OrdMap<(NetworkId, IpAddr), Key>,

@@ -9,7 +9,7 @@ use crate::duration::duration;
 use crate::is_name;
 use crate::value::{Value, ValueError};
 
-crate::labels!(ClusterValues for Cluster {
+crate::labels!(ClusterValues for Cluster including gateway: crate::GatewayValues {
     /// Stops tasks from reaching the cloud metadata address, 169.254.169.254. It does not apply to tasks on the host
     /// network. `--block-metadata` sets this label.
     BLOCK_METADATA = "mesh.block-metadata" => block_metadata: bool {

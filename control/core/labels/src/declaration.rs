@@ -11,10 +11,13 @@ use crate::value::{Labels, Value, ValueError};
 /// - `default`: The field's value if the label is absent.
 /// - `if_invalid`: The field's value if a stored label cannot be parsed. It must not open access or risk data.
 ///
-/// The text after each `=>` describes the property to users.
+/// The text after each `=>` describes the property to users. `including FIELD: TYPE` after the scope adds the labels of
+/// another [`Declared`] type.
 #[macro_export]
 macro_rules! labels {
-    ($name:ident for $scope:ident {$(
+    (@join $own:expr) => { $own };
+    (@join $own:expr, $more:expr) => { &$crate::Declaration::join::<{ $own.len() + $more.len() }>($own, $more) };
+    ($name:ident for $scope:ident $(including $part:ident: $part_type:ty)? {$(
         $(#[doc = $doc:literal])+
         $constant:ident = $key:expr => $field:ident: $type:ty {
             since: $since:literal,
@@ -29,18 +32,22 @@ macro_rules! labels {
         #[derive(Debug, Clone, PartialEq, Eq)]
         pub struct $name {
             $($(#[doc = $doc])+ pub $field: $type,)*
+            $(pub $part: $part_type,)?
         }
 
         impl $crate::Declared for $name {
             const SCOPE: $crate::Scope = $crate::Scope::$scope;
-            const LABELS: &[$crate::Declaration] = &[$($crate::Declaration {
-                key: $constant,
-                since: $since,
-                effect: concat!($($doc),+),
-                values: $values,
-                default: $default_text,
-                if_invalid: $if_invalid_text,
-            }),*];
+            const LABELS: &[$crate::Declaration] = {
+                const OWN: &[$crate::Declaration] = &[$($crate::Declaration {
+                    key: $constant,
+                    since: $since,
+                    effect: concat!($($doc),+),
+                    values: $values,
+                    default: $default_text,
+                    if_invalid: $if_invalid_text,
+                }),*];
+                $crate::labels!(@join OWN $(, <$part_type as $crate::Declared>::LABELS)?)
+            };
         }
 
         impl $crate::FromLabels for $name {
@@ -55,7 +62,7 @@ macro_rules! labels {
                             $if_invalid
                         }
                     },
-                )*}
+                )* $($part: $crate::FromLabels::from_labels(labels, problems),)?}
             }
         }
     };
@@ -115,6 +122,16 @@ pub struct Declaration {
 }
 
 impl Declaration {
+    /// Concatenates two lists with `N` entries in total. Only [`labels!`](crate::labels) calls this function.
+    #[doc(hidden)]
+    pub const fn join<const N: usize>(first: &[Self], second: &[Self]) -> [Self; N] {
+        let mut all = [first[0]; N];
+        let (start, end) = all.split_at_mut(first.len());
+        start.copy_from_slice(first);
+        end.copy_from_slice(second);
+        all
+    }
+
     /// Parses the label `key`, if it is present. Only [`labels!`](crate::labels) calls this function.
     #[doc(hidden)]
     pub fn read<'a, T>(
@@ -139,8 +156,15 @@ pub trait Declared: FromLabels {
     const LABELS: &[Declaration];
 
     fn declaration(key: &str) -> Option<&'static Declaration> {
+        let key = route_option(key).map_or(key, |(option, _)| option);
         Self::LABELS.iter().find(|label| label.key == key)
     }
+}
+
+/// Splits the key of a route option into the declared key and the route after `@`. Returns `None` for other keys.
+pub fn route_option(key: &str) -> Option<(&str, Option<&str>)> {
+    key.strip_prefix("mesh.")?.strip_prefix("route.")?;
+    Some(key.split_once('@').map_or((key, None), |(option, route)| (option, Some(route))))
 }
 
 /// A label that cannot be used.

@@ -13,7 +13,7 @@ use crate::duration::duration;
 use crate::schedule::{Overlap, Schedule, time_zone};
 use crate::value::{Value, ValueError};
 
-crate::labels!(ServiceValues for Service {
+crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Selects the load-balancing algorithm: round robin, a consistent hash of the flow, or the task with fewer
     /// connections out of two candidates.
     METHOD = "mesh.lb" => method: Option<Method> {

@@ -28,6 +28,14 @@ pub enum ValueError {
     Schedule { text: String, reason: String },
     #[error(transparent)]
     Rule(#[from] RuleError),
+    #[error("{text:?} is not a valid route: {reason}")]
+    RouteSyntax { text: String, reason: mesh_route::SyntaxError },
+    #[error("route {route:?}: {reason}")]
+    Route { route: String, reason: &'static str },
+    #[error("the gateway manages the header {name} itself; remove it from the label")]
+    ReservedHeader { name: String },
+    #[error("the value must be the name of a secret; store the content with `meshctl secret create`")]
+    SecretName,
     #[error("a seccomp profile must be a JSON object with a defaultAction")]
     SeccompProfile,
     #[error("SELinux labels can be disabled but not set")]

@@ -109,6 +109,9 @@ impl AssignmentSet {
         if !policies.is_empty() {
             all.add(policies);
         }
+        if let Some(gateway) = &self.gateway {
+            all.add([gateway]);
+        }
         all.0.finalize().into()
     }
 
@@ -118,6 +121,7 @@ impl AssignmentSet {
             tasks: table(&self.tasks, &new.tasks, is_same_work),
             settings: Some(new.settings).filter(|settings| *settings != self.settings),
             role_spec: Some(&new.role_spec).filter(|role_spec| **role_spec != self.role_spec).cloned(),
+            gateway: (self.gateway != new.gateway).then(|| (new.gateway.clone(),)),
             managers: table(&self.managers, &new.managers, PartialEq::eq),
             peers: table(&self.peers, &new.peers, PartialEq::eq),
             service_names: shared_table(&self.names.services, &new.names.services),

@@ -1,10 +1,13 @@
 //! The cluster settings that are part of every node's assignments.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use minicbor::{Decode, Encode};
 
 use crate::encryption::Stage;
+use crate::id::SecretId;
 use crate::spec::{ClusterSpec, IngressReply};
 
 /// The cluster settings that agents and the dataplane need.
@@ -43,4 +46,20 @@ impl Default for ClusterSettings {
             encryption: Stage::Off,
         }
     }
+}
+
+/// The settings of a node's gateway. [`GatewayValues`](crate::label::GatewayValues) describes them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct GatewayView {
+    #[n(0)]
+    pub http_port: u16,
+    #[n(1)]
+    pub https_port: u16,
+    #[cbor(n(2), with = "mesh_encoding::foreign")]
+    pub trusted_proxies: Vec<IpNet>,
+    #[n(3)]
+    pub proxy_protocol: bool,
+    /// The secrets for basic authentication, by name. Their data is sent with the secrets of the node's tasks.
+    #[n(4)]
+    pub secrets: BTreeMap<String, SecretId>,
 }

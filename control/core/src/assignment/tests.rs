@@ -96,6 +96,7 @@ fn sample(bits: u8) -> AssignmentSet {
         keeps_addresses: true,
         publish_not_ready: false,
         joins_sockets: false,
+        routing: Arc::default(),
         canary: None,
         vips: [(NetworkId::from_bits(1), address)].into(),
         aliases: BTreeMap::new(),
@@ -103,6 +104,7 @@ fn sample(bits: u8) -> AssignmentSet {
         clients: None,
     };
     AssignmentSet {
+        gateway: Some(super::GatewayView { http_port: bits.into(), ..Default::default() }),
         tasks: BTreeMap::new(),
         settings: ClusterSettings { data_path_port: 4000 + u16::from(bits), ..ClusterSettings::default() },
         role_spec: NodeRoleSpec { signer: [bits; 32], ..NodeRoleSpec::default() },

@@ -78,11 +78,12 @@ pub(super) fn node_assignments(store: &Store, node: NodeId, directory: &NodeDire
         peers: directory.peers.clone(),
         names: directory.names.clone(),
         policies: super::policies::of_node(store, node),
+        gateway: super::gateway::view(store, node),
         ..secrets_and_configs(store, node)
     }
 }
 
-/// Returns an assignment set with only the secrets and configs that the node's tasks use. A secret or config is omitted
+/// Returns an assignment set with only the secrets and configs that the node needs. A secret or config is omitted
 /// if it would raise the total size above `CONTENT_BYTES_MAX`.
 pub(super) fn secrets_and_configs(store: &Store, node: NodeId) -> AssignmentSet {
     let mut set = AssignmentSet::default();
@@ -102,6 +103,10 @@ pub(super) fn secrets_and_configs(store: &Store, node: NodeId) -> AssignmentSet 
     for id in configs.collect::<BTreeSet<_>>() {
         let spec = store.configs().get(id).map(|config| &config.spec);
         set.configs.extend(spec.filter(|spec| fits(&spec.data)).map(|spec| (id, spec.view())));
+    }
+    if store.is_gateway_node(node) {
+        let passwords = store.password_secrets().filter(|(_, secret)| fits(&secret.spec.data));
+        set.secrets.extend(passwords.map(|(_, secret)| (secret.id, secret.spec.view())));
     }
     set
 }
@@ -344,6 +349,7 @@ pub(super) fn service(
         keeps_addresses: service.spec.keeps_addresses(),
         publish_not_ready: labels.publish_not_ready,
         joins_sockets: false,
+        routing: service.spec.routing().clone(),
         canary: service.rejected_canary().or_else(|| service.canary()),
         clients: clients.filter(|_| ingress).cloned(),
         vips: vips.map(|(network, address)| (*network, *address)).collect(),

@@ -36,6 +36,7 @@ impl Store {
     }
 
     pub(super) fn index_service(&mut self, old: Option<&Service>, new: Option<&Service>) {
+        self.routes.update(old, new);
         self.secrets.index_user(old, new);
         self.configs.index_user(old, new);
         self.index_service_volumes(old, new);

@@ -1,0 +1,131 @@
+//! The index of the services' routes, and the queries about the gateway.
+
+use std::sync::Arc;
+
+use imbl::{OrdMap, OrdSet};
+use mesh_route::{Host, Route};
+
+use super::Store;
+use crate::content::Secret;
+use crate::id::{NodeId, ServiceId};
+use crate::object::{Node, NodeState, Service};
+use crate::spec::Constraint;
+
+/// The services that have each key. A key without services has no entry.
+type Users<K> = OrdMap<K, OrdSet<ServiceId>>;
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct RouteIndex {
+    services: OrdSet<ServiceId>,
+    fallbacks: OrdSet<ServiceId>,
+    hosts: Users<Host>,
+    /// The secrets for basic authentication, by name.
+    passwords: Users<String>,
+}
+
+impl RouteIndex {
+    pub(super) fn update(&mut self, old: Option<&Service>, new: Option<&Service>) {
+        fn mark(set: &mut OrdSet<ServiceId>, id: ServiceId, is_added: bool) {
+            let _ = if is_added { set.insert(id) } else { set.remove(&id) };
+        }
+        fn mark_user<K: Ord + Clone>(users: &mut Users<K>, key: &K, id: ServiceId, is_added: bool) {
+            let set = users.entry(key.clone()).or_default();
+            mark(set, id, is_added);
+            if set.is_empty() {
+                users.remove(key);
+            }
+        }
+        if old.map(|it| it.spec.routing()) == new.map(|it| it.spec.routing()) {
+            return;
+        }
+        for (service, is_added) in [(old, false), (new, true)] {
+            let Some(Service { id, spec, .. }) = service.filter(|it| it.spec.uses_gateway()) else {
+                continue;
+            };
+            mark(&mut self.services, *id, is_added);
+            mark(&mut self.fallbacks, *id, is_added && spec.routing().fallback.is_some());
+            for route in &spec.routing().routes {
+                mark_user(&mut self.hosts, &route.host, *id, is_added);
+            }
+            for name in spec.labels.parsed().routes.password_secrets() {
+                mark_user(&mut self.passwords, name, *id, is_added);
+            }
+        }
+    }
+}
+
+impl Store {
+    /// Returns whether any service has a route or is the fallback.
+    pub fn has_gateway(&self) -> bool {
+        !self.routes.services.is_empty()
+    }
+
+    /// Returns the gateway's HTTP and HTTPS ports.
+    pub fn gateway_ports(&self) -> [u16; 2] {
+        self.cluster().map_or([80, 443], |cluster| cluster.spec.labels.parsed().gateway.ports())
+    }
+
+    /// Returns whether `node` runs the gateway, and therefore receives private keys. An invalid constraint matches no node.
+    pub fn is_gateway_node(&self, node: NodeId) -> bool {
+        self.has_gateway() && self.node(node).is_some_and(|node| self.may_run_gateway(node))
+    }
+
+    /// Returns whether `node` runs the gateway whenever a route exists.
+    pub fn may_run_gateway(&self, node: &Node) -> bool {
+        let constraint = self.cluster().and_then(|it| it.spec.labels.parsed().gateway.constraint.as_ref());
+        node.status.state != NodeState::Disconnected
+            && constraint.is_none_or(|text| text.parse::<Constraint>().is_ok_and(|it| it.matches(node)))
+    }
+
+    pub fn gateway_nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
+        self.nodes().filter(|node| self.has_gateway() && self.may_run_gateway(node))
+    }
+
+    /// Returns the services that have a route or are the fallback.
+    pub fn routed_services(&self) -> impl Iterator<Item = &Arc<Service>> {
+        self.routes.services.iter().filter_map(|id| self.service(*id))
+    }
+
+    /// Returns the service that receives the traffic for hosts without a route.
+    pub fn fallback_service(&self) -> Option<&Arc<Service>> {
+        self.service(*self.routes.fallbacks.get_min()?)
+    }
+
+    /// Returns each host that has a route, in alphabetical order.
+    pub fn route_hosts(&self) -> impl Iterator<Item = &Host> {
+        self.routes.hosts.keys()
+    }
+
+    /// Returns the routes of exactly this host, without those of its wildcard.
+    pub fn host_routes<'a>(
+        &'a self,
+        host: &Host,
+    ) -> impl Iterator<Item = (&'a Arc<Service>, &'a Route)> + use<'a> {
+        self.routes.hosts.get_key_value(host).into_iter().flat_map(move |(host, services)| {
+            let services = services.iter().filter_map(|id| self.service(*id));
+            let routes =
+                services.flat_map(|it| it.spec.routing().routes.iter().map(move |route| (it, route)));
+            routes.filter(move |(_, route)| route.host == *host)
+        })
+    }
+
+    /// Returns the secret that `mesh.route.certificate` names for `host`. If several services name one, the newest
+    /// secret wins, so that they can move to a new certificate one by one.
+    pub fn host_certificate_secret(&self, host: &Host) -> Option<&Arc<Secret>> {
+        let names = self
+            .host_routes(host)
+            .filter_map(|(it, _)| it.spec.labels.parsed().routes.certificates.get(host));
+        names.filter_map(|name| self.secrets.by_name(name)).max_by_key(|secret| secret.meta.created_version)
+    }
+
+    /// Returns the secrets for basic authentication, with the names under which the routes know them.
+    pub(crate) fn password_secrets(&self) -> impl Iterator<Item = (&String, &Arc<Secret>)> {
+        self.routes.passwords.keys().filter_map(|name| Some((name, self.secrets.by_name(name)?)))
+    }
+
+    /// Returns whether the routes of both stores name the same secrets for basic authentication.
+    pub(crate) fn names_same_passwords(&self, other: &Self) -> bool {
+        let mut changes = self.routes.passwords.diff(&other.routes.passwords);
+        changes.all(|change| matches!(change, imbl::ordmap::DiffItem::Update { .. }))
+    }
+}
