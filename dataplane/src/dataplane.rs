@@ -22,7 +22,7 @@ use crate::bpf::takeover::take_over;
 use crate::bpf::xdp::{XdpMode, XdpStatus};
 use crate::counters::{Counters, read_counters};
 use crate::desired::{DesiredState, EndpointId, Location};
-use crate::devices::dns_netns;
+use crate::devices::{dns_netns, gateway_netns};
 use crate::early_fragments::Reorderer;
 use crate::edges::{self, EdgeReader, Workloads};
 use crate::error::{ApplyErrors, DataplaneError};
@@ -320,11 +320,10 @@ impl Dataplane {
         netns.run(|| policy::verdicts(program, &state, connection)).map_err(io::Error::other)?
     }
 
-    /// Returns the ID of a local endpoint in the network namespace at the path `netns`.
+    /// Returns the ID of the endpoint that is `eth0` in the network namespace at the path `netns`.
     pub fn endpoint_in(&self, netns: &Path) -> Option<EndpointId> {
         let state = self.applied.borrow().state.clone()?;
-        let is_there =
-            |location: &Location| matches!(location, Location::Local(local) if local.netns == netns);
+        let is_there = |location: &Location| matches!(location, Location::Local(local) if local.netns == netns && local.dns_client.is_some());
         state.endpoints.iter().find(|(_, endpoint)| is_there(&endpoint.location)).map(|(id, _)| *id)
     }
 
@@ -346,6 +345,12 @@ impl Dataplane {
     /// namespace is created when the first state is applied.
     pub fn dns_netns(&self) -> PathBuf {
         dns_netns(&self.run_dir)
+    }
+
+    /// Returns the path of the network namespace from which the HTTP gateway reaches the tasks. The namespace exists
+    /// while the applied state [has a gateway](DesiredState::has_gateway).
+    pub fn gateway_netns(&self) -> PathBuf {
+        gateway_netns(&self.run_dir)
     }
 
     /// Removes everything that the dataplane owns on this node: programs, maps, interfaces, the DNS namespace and port

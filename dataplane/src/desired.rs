@@ -18,6 +18,7 @@ use std::path::PathBuf;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use ipnet::IpNet;
+use mesh_abi::net::GATEWAY_ENDPOINTS;
 use mesh_policy::Policy;
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +29,14 @@ pub type Vni = u32;
 /// ID of an endpoint. IDs that the managers allocate are unique in the cluster. A task without networks has an
 /// egress-only endpoint, whose ID is unique only on its node.
 pub type EndpointId = u32;
+
+/// Returns the endpoint ID of the HTTP gateway with the given address in the gateway network.
+///
+/// The dataplane creates the [namespace](crate::Dataplane::gateway_netns) of a local endpoint with such an ID, and
+/// ignores [`LocalEndpoint::netns`]. The service map does not count the connections that the endpoint opens.
+pub fn gateway_endpoint(address: IpAddr) -> EndpointId {
+    GATEWAY_ENDPOINTS | if let IpAddr::V4(address) = address { address.to_bits() } else { 0 }
+}
 
 /// First VNI of the node-local range. These VNIs do not fit in a VXLAN header, so they never leave the node.
 pub const LOCAL_VNIS: Vni = 1 << 24;
@@ -75,6 +84,25 @@ pub struct DesiredState {
 }
 
 impl DesiredState {
+    /// Returns whether this node has a [gateway endpoint](gateway_endpoint).
+    pub fn has_gateway(&self) -> bool {
+        self.local_gateway().is_some()
+    }
+
+    fn local_gateway(&self) -> Option<EndpointId> {
+        let mut gateways = self.endpoints.range(GATEWAY_ENDPOINTS..);
+        gateways.find(|(_, it)| matches!(it.location, Location::Local(_))).map(|(id, _)| *id)
+    }
+
+    /// Sets the namespace of this node's gateway endpoint, if there is one.
+    pub(crate) fn set_gateway_netns(&mut self, netns: PathBuf) {
+        if let Some(Endpoint { location: Location::Local(local), .. }) =
+            self.local_gateway().and_then(|id| self.endpoints.get_mut(&id))
+        {
+            local.netns = netns;
+        }
+    }
+
     /// Returns the VNI, address and settings of each IPv4 endpoint on this node.
     pub(crate) fn local_endpoints(&self) -> impl Iterator<Item = (Vni, Ipv4Addr, &LocalEndpoint)> {
         self.endpoints.values().filter_map(|endpoint| match (&endpoint.location, endpoint.address) {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use ipnet::{IpNet, Ipv4Net};
 use mesh_abi::addressing::{DOCKER_DNS_SERVER, HOST_DEVICE_MAC, TASK_CLIENT};
+use mesh_abi::net::GATEWAY_ENDPOINTS;
 
 use crate::bpf::sys;
 use crate::desired::{DNS_SERVER, DesiredState, EndpointId, Location};
@@ -191,7 +192,11 @@ impl Devices {
     pub async fn add_endpoint(&self, id: EndpointId, device: &EndpointDevice) -> Result<(), DeviceError> {
         let host = interface_names::host_side(id);
         self.netlink.delete_link(&host).await?;
-        let netns = Netns::open(&device.netns)?;
+        let netns = if id >= GATEWAY_ENDPOINTS {
+            create_gateway_netns(&device.netns)?
+        } else {
+            Netns::open(&device.netns)?
+        };
         configure_routing(&netns)?;
         self.netlink
             .add_veth(&Veth {
@@ -260,6 +265,20 @@ impl Devices {
 /// Returns the path at which the DNS namespace is bind-mounted.
 pub fn dns_netns(run_dir: &Path) -> PathBuf {
     run_dir.join("netns").join("mesh-dns")
+}
+
+/// Returns the path at which the HTTP gateway's namespace is bind-mounted.
+pub fn gateway_netns(run_dir: &Path) -> PathBuf {
+    run_dir.join("netns").join("mesh-gateway")
+}
+
+/// Creates the HTTP gateway's namespace if it does not exist. All connections to a task share one source address, so
+/// the gateway gets all unprivileged ports, and may reuse those in `TIME_WAIT`.
+fn create_gateway_netns(path: &Path) -> Result<Netns, DeviceError> {
+    let netns = Netns::open_or_create(path)?;
+    let settings = [("net/ipv4/ip_local_port_range", "1024 65535"), ("net/ipv4/tcp_tw_reuse", "1")];
+    sysctl::write_existing(&netns, &settings)?;
+    Ok(netns)
 }
 
 /// Opens the TAP device for encrypted traffic ([`mesh_abi::encryption`]) in the calling thread's network namespace.

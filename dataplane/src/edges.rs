@@ -15,6 +15,7 @@ use mesh_abi::edge::{
     client_group, outside_caller,
 };
 use mesh_abi::map;
+use mesh_abi::net::GATEWAY_ENDPOINTS;
 use mesh_traffic::{Counts, Edge, Party, Sample, WAITING_AFTER};
 use tokio::sync::watch;
 
@@ -200,7 +201,8 @@ impl EdgeReader {
             let is = |kind: Kind| flow.kind == kind as u8;
             let is_open =
                 key.protocol == TCP && flow.state == State::Established as u8 && flow.flags & ENDING == 0;
-            if is_open && flow.direction == Direction::Forward as u8 && !is(Kind::Remote) {
+            let is_counted = !is(Kind::Remote) && flow.opener < GATEWAY_ENDPOINTS;
+            if is_open && flow.direction == Direction::Forward as u8 && is_counted {
                 let caller = (!is(Kind::Published)).then_some(flow.opener);
                 let client =
                     if is(Kind::Published) { client_group(outside_caller(key.tuple.src.get())) } else { 0 };

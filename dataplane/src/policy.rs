@@ -15,7 +15,7 @@ use mesh_abi::policy::{
     AUDITED, CounterKey, DENIED, HEADER_BITS, KEY_DATA_LEN, MAX_RANGES, PolicyQuery, PortRange, RuleEntry,
     RuleKey, SAME_SERVICE, Scope, UNKNOWN_ENDPOINT, UNRESTRICTED, peer_key,
 };
-use mesh_policy::{Label, Peer, Policy, RANGES_PER_PEER_MAX, Rule, RuleList};
+use mesh_policy::{GATEWAY, Label, Peer, Policy, RANGES_PER_PEER_MAX, Rule, RuleList};
 use mesh_process::limits::Resource;
 use serde::{Deserialize, Serialize};
 
@@ -67,7 +67,7 @@ pub fn entries(policy: &Policy) -> Entries {
             entry(&mut entries, key(scope, ([0; 64], 0))).default = if *audit { AUDITED } else { DENIED };
         }
         let mut add = |key, range| push(entry(&mut entries, key), range);
-        if scope == Scope::Allow {
+        if scope == Scope::Allow && policy.service != GATEWAY {
             add(key(scope, Peer::Service(policy.service.clone()).key()), all_ports(SAME_SERVICE));
         }
         for rule in rules.iter() {
@@ -307,7 +307,7 @@ pub(crate) fn counts(pins: &Pins, state: &DesiredState) -> Result<Vec<PolicyCoun
     let counters: HashMap<CounterKey, u64> =
         Hash::<CounterKey, u64>::open(pins, map::POLICY_COUNTERS)?.read_all()?;
     let mut counts = Vec::new();
-    for (id, policy) in wanted(state, &state.published) {
+    for (id, policy) in wanted(state, &state.published).into_iter().filter(|(_, it)| it.service != GATEWAY) {
         for list in &policy.lists {
             for (number, verdict) in Verdict::all(list) {
                 let key = |scope| CounterKey { policy: id, scope: scope as u32, verdict: number };

@@ -22,7 +22,7 @@ use crate::bpf::pins::Pins;
 use crate::bpf::programs::Programs;
 use crate::bpf::xdp::{XdpMode, XdpStatus};
 use crate::desired::{DesiredState, Encryption, EndpointId};
-use crate::devices::{DeviceError, Devices, set_host_sysctls};
+use crate::devices::{DeviceError, Devices, gateway_netns, set_host_sysctls};
 use crate::error::{ApplyErrors, DataplaneError};
 use crate::held_ports::HeldPorts;
 use crate::host;
@@ -163,6 +163,7 @@ impl Reconciler {
 
     /// Applies `state`. If possible, processes only the part that differs from the previous state.
     pub async fn apply(&mut self, mut state: DesiredState) -> Result<Report, ApplyErrors> {
+        state.set_gateway_netns(gateway_netns(&self.run_dir));
         if let Some(part) = self.changed_part(&state) {
             self.left_out.clear();
             let numbers_are_unchanged = self.store_applied(state, &part);
@@ -322,6 +323,9 @@ impl Reconciler {
             let done = self.change_device(&operation).await;
             record(done, &operation, &mut observed, &mut report, &mut errors);
         }
+        if (is_uncached || !report.devices.is_empty()) && !whole.has_gateway() {
+            errors.extend(self.delete_gateway_netns().err());
+        }
         errors.extend(self.reserve_ports(&whole).err());
         errors.extend(self.held_ports.set(&whole.published).err().map(DataplaneError::from));
         self.attached.clone_from(&observed.attached);
@@ -330,6 +334,10 @@ impl Reconciler {
             self.clear_cache();
         }
         ApplyErrors::check(report, errors)
+    }
+
+    fn delete_gateway_netns(&self) -> Result<bool, DataplaneError> {
+        Ok(Netns::delete(&gateway_netns(&self.run_dir)).map_err(DeviceError::from)?)
     }
 
     fn reserve_ports(&self, state: &DesiredState) -> Result<(), DataplaneError> {
@@ -443,6 +451,7 @@ impl Reconciler {
         errors.extend(self.reserved_ports.clear());
         errors.extend(self.held_ports.set(&[]).err().map(DataplaneError::from));
         errors.extend(self.pins.remove_all().into_iter().map(DataplaneError::from));
+        errors.extend(self.delete_gateway_netns().err());
         let folder = self.run_dir.join("netns");
         if fs::read_dir(&folder).is_ok_and(|mut entries| entries.next().is_none()) {
             errors.extend(host::remove_dir(&folder).err().map(DataplaneError::from));

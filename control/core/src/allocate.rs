@@ -6,6 +6,7 @@
 
 mod address;
 mod allocator;
+mod gateway_network;
 mod port;
 mod service_endpoint;
 mod subnet;

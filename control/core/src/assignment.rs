@@ -26,7 +26,7 @@ use crate::balancing::{Balancing, Canary};
 use crate::content::{ContentView, Data};
 use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
 use crate::label::DEFAULT_WEIGHT;
-use crate::object::{EndpointId, Task, Vni};
+use crate::object::{EndpointId, GATEWAY_NETWORK, Task, Vni};
 use crate::port::{Port, Protocol, PublishMode};
 use crate::spec::Role;
 
@@ -73,14 +73,14 @@ pub struct AssignmentSet {
     /// assignment sets of all nodes share one copy.
     #[cbor(n(5), with = "mesh_encoding::foreign")]
     pub names: Arc<ClusterNames>,
-    /// The networks of this node's tasks, plus the ingress network.
+    /// The networks of this node's tasks, plus the ingress and gateway networks.
     #[n(6)]
     pub networks: BTreeMap<NetworkId, NetworkView>,
     /// The endpoints of all tasks that are attached to one of this node's networks, including tasks on other nodes.
     /// Only tasks that are assigned to a node and have not ended are listed.
     #[cbor(n(7), with = "mesh_encoding::foreign")]
     pub endpoints: OrdMap<EndpointId, EndpointView>,
-    /// Services that are attached to one of this node's networks or that publish a port.
+    /// Services that are attached to one of this node's networks, publish a port or have a route.
     #[cbor(n(8), with = "mesh_encoding::foreign")]
     pub services: OrdMap<ServiceId, ServiceView>,
     /// IP addresses of ended tasks. Only addresses in this node's networks are listed. Each address maps to the ended
@@ -228,6 +228,10 @@ pub struct NetworkView {
     /// Whether traffic between nodes is encrypted.
     #[n(7)]
     pub encrypted: bool,
+    /// The address of each node's HTTP gateway. Only the [`GATEWAY_NETWORK`] has entries.
+    #[cbor(n(8), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[serde(skip)]
+    pub gateways: BTreeMap<NodeId, IpAddr>,
 }
 
 /// A task's attachment to one network, as sent to the nodes in that network.
@@ -274,7 +278,7 @@ pub struct EndpointView {
     /// `mesh.start-grace`. Load balancers and DNS use such endpoints if the service has no active one.
     #[cbor(n(11), tag(60003), skip_if = "mesh_encoding::is_default")]
     pub is_failing: bool,
-    /// Whether this is the ingress endpoint of a task that is also attached to an encrypted network.
+    /// Whether this is the ingress or gateway endpoint of a task that is also attached to an encrypted network.
     #[cbor(n(12), tag(60003), skip_if = "mesh_encoding::is_default")]
     pub is_encrypted: bool,
 }
@@ -444,6 +448,11 @@ impl AssignmentSet {
     /// Returns a secret for basic authentication. Assignments that were read from disk contain no secrets.
     pub fn route_secret(&self, name: &str) -> Option<&Data> {
         Some(&self.secrets.get(self.gateway.as_ref()?.secrets.get(name)?)?.data)
+    }
+
+    /// Returns the [`GATEWAY_NETWORK`], or `None` if the cluster has never had a route.
+    pub fn gateway_network(&self) -> Option<NetworkId> {
+        self.networks.contains_key(&GATEWAY_NETWORK).then_some(GATEWAY_NETWORK)
     }
 
     /// Returns whether a canary analysis has taken this version of `service` out of the traffic.

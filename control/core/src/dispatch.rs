@@ -170,7 +170,7 @@ impl Dispatcher {
             }
         }
         let membership = self.members.observe(changes);
-        if before.ingress_network().map(|it| it.id) != after.ingress_network().map(|it| it.id) {
+        if before.global_networks().ne(after.global_networks()) {
             self.members = NetworkMembers::new(after);
             self.directory = None;
             return self.resend(after);
@@ -244,7 +244,7 @@ impl Dispatcher {
             updates.entry(node).or_default().role_spec = Some(node_view::role_spec(entry.after, node));
         }
         if crate::policy::default_mode(entry.before) != crate::policy::default_mode(entry.after) {
-            for service in entry.after.services().filter(|service| service.joins_ingress()) {
+            for service in entry.after.services().filter(|service| node_view::is_global(service)) {
                 self.queue_service(
                     entry,
                     updates,
@@ -329,7 +329,7 @@ impl Dispatcher {
     fn service(&self, entry: Entry<'_>, updates: &mut ChangesByNode, delta: &Delta<Service>) {
         let Some(id) = delta.new.as_ref().or(delta.old.as_ref()).map(|service| service.id) else { return };
         let sides = [&delta.old, &delta.new].into_iter().flatten();
-        if sides.clone().any(|service| service.joins_ingress()) {
+        if sides.clone().any(|service| node_view::is_global(service)) {
             self.queue_service(entry, updates, self.convergence.sessions().map(|(node, _)| node), id);
             return;
         }
@@ -376,7 +376,7 @@ impl Dispatcher {
         network: NetworkId,
         edit: impl Fn(&mut AssignmentChanges),
     ) {
-        if entry.after.ingress_network().is_some_and(|ingress| ingress.id == network) {
+        if entry.after.global_networks().any(|id| id == network) {
             return self.to_all(updates, edit);
         }
         for node in self.members.nodes(network).filter(|node| self.convergence.session(*node).is_some()) {
@@ -488,10 +488,10 @@ impl Dispatcher {
         }
     }
 
-    /// Returns whether `node` forwards traffic for `network`. This is true for the ingress network and for networks in
-    /// which the node has a task.
+    /// Returns whether `node` forwards traffic for `network`. This is true for the ingress and gateway networks, and
+    /// for networks in which the node has a task.
     pub(crate) fn forwards_for(&self, store: &Store, node: NodeId, network: NetworkId) -> bool {
-        store.ingress_network().is_some_and(|it| it.id == network) || self.members.has(node, network)
+        store.global_networks().any(|id| id == network) || self.members.has(node, network)
     }
 
     /// Returns whether `node` forwarded traffic for `network` before the Raft log entry `entry` was applied.

@@ -150,6 +150,16 @@ impl<'a> Draft<'a> {
         self.change(Key::Service(service.id), change);
     }
 
+    pub(crate) fn put_network(&mut self, network: Network) {
+        let old = self.store.network(network.id).cloned();
+        if old.as_deref() != Some(&network) {
+            self.change(
+                Key::Network(network.id),
+                Change::Network(Delta { old, new: Some(Arc::new(network)) }),
+            );
+        }
+    }
+
     pub(crate) fn delete_network(&mut self, network: &Arc<Network>) {
         self.change(
             Key::Network(network.id),

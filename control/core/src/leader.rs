@@ -410,7 +410,10 @@ impl Leader {
                 self.scheduler.requeue(task.id, self.store.task(task.id));
             }
             Object::Service(service) => self.orchestrator.requeue(service.id),
-            Object::Network(network) => self.removed_networks.requeue(network.id),
+            Object::Network(network) => {
+                self.removed_networks.requeue(network.id);
+                self.allocator.recheck_gateways = true;
+            }
             Object::VolumeSet(set) => {
                 self.volume_tracker.requeue(&set.names);
                 self.volumes.requeue(&self.store, set);

@@ -1,6 +1,7 @@
 //! The objects in the store. Each combines a user's spec with the state that managers assign and agents report.
 
 mod local_data;
+mod network;
 mod node;
 mod release;
 mod schedule;
@@ -12,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use ipnet::IpNet;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
@@ -20,13 +20,14 @@ use crate::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
 use crate::name::Name;
 use crate::port::{Port, Protocol, PublishMode};
 use crate::secret::SecretString;
-use crate::spec::{ClusterSpec, GenericAmount, Mount, NetworkSpec, RestartCondition, ServiceSpec, TaskSpec};
+use crate::spec::{ClusterSpec, GenericAmount, Mount, RestartCondition, ServiceSpec, TaskSpec};
 use crate::template;
 use crate::time::Timestamp;
 use crate::user::Users;
 use crate::version::ClusterVersion;
 
 pub use local_data::{AnonymousVolumes, DirectoryPin, LocalData};
+pub use network::{GATEWAY_NETWORK, Network, TaskEndpoint};
 pub use node::{ADDRESS_PROOF_VERSION, ManagerStatus, Node, NodeDescription, NodeState, NodeStatus};
 pub use release::{RELEASE_VERSION, Release};
 pub use schedule::{EndedRun, ScheduleStatus};
@@ -288,47 +289,6 @@ pub struct AllocatedPort {
     /// Whether the port is published on every node or only on nodes that run a task.
     #[n(3)]
     pub mode: PublishMode,
-}
-
-/// An overlay network: its spec and its allocated VNI, subnet and gateway.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Network {
-    #[n(0)]
-    pub id: NetworkId,
-    #[n(1)]
-    pub meta: Meta,
-    #[n(2)]
-    pub spec: NetworkSpec,
-    /// VXLAN network identifier.
-    #[n(3)]
-    pub vni: Vni,
-    /// The subnet from the spec, or the one allocated from the cluster's address pool.
-    #[cbor(n(4), with = "mesh_encoding::foreign")]
-    pub subnet: IpNet,
-    /// The gateway address. The dataplane itself responds on this address.
-    #[n(5)]
-    pub gateway: IpAddr,
-    /// Whether the network is waiting to be deleted. A user has removed it, but some tasks are still shutting down and
-    /// have addresses in it. The network's name can already be reused. The object is deleted when the last of those
-    /// tasks ends.
-    #[n(6)]
-    pub is_removed: bool,
-}
-
-/// A task's attachment to one network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct TaskEndpoint {
-    #[n(0)]
-    pub id: EndpointId,
-    #[n(1)]
-    pub network: NetworkId,
-    /// The task's IP address in the network.
-    #[n(2)]
-    pub address: IpAddr,
-    /// Whether the task got this endpoint after its others, because its service published its first port.
-    #[cbor(n(3), tag(60003), skip_if = "mesh_encoding::is_default")]
-    #[serde(default)]
-    pub is_late: bool,
 }
 
 /// One run of a service's container.

@@ -9,6 +9,7 @@ use std::net::Ipv4Addr;
 use mesh_abi::budget::{Budget, FLOW_BUDGETS_LEN, Owner, entries_per_flow};
 use mesh_abi::conntrack::{Flow, FlowKey, SECOND, State, TCP};
 use mesh_abi::map;
+use mesh_abi::net::GATEWAY_ENDPOINTS;
 use mesh_process::limits::Resource;
 
 use crate::bpf::maps::Hash;
@@ -95,13 +96,16 @@ impl Census {
         let limit = (3 * self.free(owner, |usage| usage.open)).max(self.capacity / LOWEST_LIMIT_DIVISOR);
         let granted = ((own.all + free) * 7 / 8).saturating_sub(own.all);
         let tcp_reserve = (own.all + free) / TCP_RESERVE_DIVISOR;
+        // Blocking the gateway would block all its clients, which it limits itself. Its grant still leaves space.
+        let is_gateway = owner.group() == Owner::TASKS && owner.id >= GATEWAY_ENDPOINTS;
+        let is_blocked = own.open > limit && !is_gateway;
         Budget {
             granted,
             spent: 0,
             expires,
             tcp_reserve: u32::try_from(tcp_reserve).unwrap_or(u32::MAX),
-            is_blocked: (own.open > limit).into(),
-            is_tcp_blocked: (own.open > limit && own.open_tcp > tcp_reserve).into(),
+            is_blocked: is_blocked.into(),
+            is_tcp_blocked: (is_blocked && own.open_tcp > tcp_reserve).into(),
         }
     }
 

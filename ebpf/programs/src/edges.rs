@@ -22,7 +22,7 @@ use mesh_abi::edge::{
     OCTAVES, OUTSIDE, ObservedFlow, Quota, STEPS, Target, TaskCounter, TaskCounters, client_group,
     latency_bucket, outside_caller,
 };
-use mesh_abi::net::{EndpointKey, PublishedKey};
+use mesh_abi::net::{EndpointKey, GATEWAY_ENDPOINTS, PublishedKey};
 
 use crate::conntrack::tables::find;
 use crate::maps::{
@@ -74,7 +74,8 @@ extern "C" fn observe_packet(
     let is_counted = is_enabled()
         && (key.protocol == UDP || (key.protocol == TCP && header.kind == PacketKind::Transport))
         && flow.get().kind != Kind::Remote as u8
-        && flow.get().flags & INBOUND == 0;
+        && flow.get().flags & INBOUND == 0
+        && flow.get().opener < GATEWAY_ENDPOINTS;
     if !is_counted {
         return 1;
     }
@@ -432,6 +433,9 @@ fn identify_rejected(edge: &Shared<EdgeKey>, header: &Header) -> Option<()> {
         return Some(());
     }
     let caller = ENDPOINTS.lookup(EndpointKey { vni: header.vni, address: header.src })?;
+    if caller.id >= GATEWAY_ENDPOINTS {
+        return None;
+    }
     store!(edge, caller = caller.workload, port = header.tuple.dport.get());
     let destination = EndpointKey { vni: header.vni, address: header.dst };
     if let Some(vip) = VIPS.lookup(&destination) {

@@ -35,7 +35,7 @@ pub fn show(task: &Task, store: &Store) -> WireTask {
         desired_state: desired_state_name(task).to_owned(),
         generic_resources: generic::show(&task.generic),
         assigned_generic_resources: generic::show(&task.generic),
-        networks_attachments: task.endpoints.iter().filter_map(attachment).collect(),
+        networks_attachments: task.visible_endpoints().filter_map(attachment).collect(),
         job_iteration: task.job_iteration.map(|index| Version { index }),
     }
 }
@@ -107,6 +107,8 @@ fn error_text(task: &Task, store: &Store) -> String {
         "update postponed until this task's node accepts new tasks".to_owned()
     } else if task.accepts_connections() && store.tracks_releases() && store.misses_ingress(task) {
         "the published ports wait for a free address in the ingress network".to_owned()
+    } else if task.accepts_connections() && store.misses_gateway(task) {
+        "the routes wait for a free address in the gateway's network".to_owned()
     } else {
         err.clone()
     }

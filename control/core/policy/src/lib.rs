@@ -17,6 +17,7 @@
 mod internet;
 mod parse;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -28,6 +29,12 @@ use sha2::{Digest, Sha256};
 
 pub use internet::public_subnets;
 pub use parse::{RANGES_PER_PEER_MAX, RULES_MAX, RuleError, RuleErrorKind, parse};
+
+/// The identity of the HTTP gateways. It is not a valid service name, and no wildcard matches it.
+pub const GATEWAY: &str = "@gateway";
+
+/// Maximum number of different ports in [`Policy::of_routes`].
+pub const ROUTED_PORTS_MAX: usize = 2 * RANGES_PER_PEER_MAX;
 
 /// The keyword for [`Peer::Internet`]. A host with this name is written with a trailing dot.
 const INTERNET: &str = "internet";
@@ -82,6 +89,22 @@ pub struct Policy {
 }
 
 impl Policy {
+    /// Returns the policy of a service's endpoints in the gateway network, which admits only the [`GATEWAY`] to the TCP
+    /// `ports`. The policy's ID is derived from the service's ID `service`, and starts with the bits 01.
+    pub fn of_routes(service: u128, ports: impl IntoIterator<Item = u16>) -> Self {
+        let rule = |port| Rule {
+            peer: Peer::Service(GATEWAY.to_owned()),
+            ports: Some(Ports { first: port, last: port, udp: false }),
+        };
+        let rules = Arc::new(BTreeSet::from_iter(ports).into_iter().map(rule).collect());
+        let id = u64::try_from(service % (1 << 62)).unwrap_or_default() | 1 << 62;
+        Self {
+            id,
+            service: GATEWAY.to_owned(),
+            lists: vec![RuleList { label: Label::Allow, rules, audit: false }],
+        }
+    }
+
     /// Returns the rules of `label`, or `None` if the label is not in effect.
     pub fn list(&self, label: Label) -> Option<&RuleList> {
         self.lists.iter().find(|list| list.label == label)
@@ -183,11 +206,11 @@ impl Peer {
 }
 
 /// Returns the lookup key for connections that come from the service `name`. The key is the zero-padded name, with the
-/// highest bit of its first byte set.
+/// highest bit of its first byte set unless the name is [`GATEWAY`].
 pub fn service_key(name: &str) -> [u8; 64] {
     let mut key = [0; 64];
     key.iter_mut().zip(name.bytes()).for_each(|(slot, byte)| *slot = byte);
-    key[0] |= PRESENT;
+    key[0] |= if name == GATEWAY { 0 } else { PRESENT };
     key
 }
 

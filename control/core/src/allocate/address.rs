@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
+use super::gateway_network::GATEWAY_ADDRESSES;
 use crate::id::{NetworkId, ServiceId};
-use crate::object::Network;
+use crate::object::{GATEWAY_NETWORK, Network};
 use crate::refusal::Refusal;
 use crate::spec::{EndpointMode, ServiceSpec};
 use crate::store::Store;
@@ -49,7 +50,8 @@ pub(crate) fn address_count(network: &Network) -> usize {
 fn hosts(network: &Network) -> Option<(u32, u32)> {
     let range = network.spec.ip_range.map_or(network.subnet, |range| range.cidr);
     let (ipnet::IpNet::V4(subnet), ipnet::IpNet::V4(range)) = (network.subnet, range) else { return None };
-    let first = range.network().to_bits().max(subnet.network().to_bits() + 1);
+    let reserved = if network.id == GATEWAY_NETWORK { GATEWAY_ADDRESSES.into() } else { 1 };
+    let first = range.network().to_bits().max(subnet.network().to_bits() + reserved);
     Some((first, range.broadcast().to_bits().min(subnet.broadcast().to_bits() - 1)))
 }
 

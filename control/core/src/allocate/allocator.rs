@@ -1,14 +1,14 @@
 //! The leader's allocator, which assigns IP addresses to `New` tasks and moves them to `Pending`. It also adds
-//! existing tasks to the ingress network when their service publishes its first port.
+//! existing tasks to the ingress or gateway network when their service gets its first published port or route.
 //!
 //! The scheduler (`schedule.rs`) then places the pending tasks on nodes.
 
 use std::collections::BTreeSet;
 
-use super::{AddressError, task_endpoints, task_networks};
+use super::{AddressError, gateway_network, task_endpoints, task_networks};
 use crate::draft::{Draft, with_state};
 use crate::id::{NetworkId, TaskId};
-use crate::object::{Task, TaskState};
+use crate::object::{GATEWAY_NETWORK, Task, TaskState};
 use crate::store::{Change, Delta, Store};
 
 /// The queue of tasks that still need IP addresses.
@@ -17,17 +17,21 @@ pub(crate) struct Allocator {
     queued: BTreeSet<TaskId>,
     /// Tasks whose allocation failed. They are retried when an address may have become available.
     blocked: BTreeSet<TaskId>,
+    /// Whether the gateway network may have to be created or changed.
+    pub(crate) recheck_gateways: bool,
 }
 
 impl Allocator {
     pub(crate) fn new(store: &Store) -> Self {
         let queued = store.tasks().filter(|task| needs_addresses(store, task)).map(|task| task.id).collect();
-        Self { queued, blocked: BTreeSet::new() }
+        let recheck_gateways = store.has_gateway() || store.gateway_network().is_some();
+        Self { queued, blocked: BTreeSet::new(), recheck_gateways }
     }
 
     /// Updates the sets of queued and blocked tasks after a change to the store. The change does not have to be
     /// committed yet.
     pub(crate) fn observe(&mut self, store: &Store, change: &Change) {
+        self.recheck_gateways |= gateway_network::is_affected(store, change);
         match change {
             Change::Task(Delta { old, new }) => {
                 if let Some(task) = new.as_ref().filter(|task| needs_addresses(store, task)) {
@@ -46,11 +50,17 @@ impl Allocator {
                 }
             }
             Change::Service(Delta { old: Some(old), new }) => {
-                if new.as_ref().is_none_or(|new| new.endpoint != old.endpoint) {
+                if new.as_ref().is_none_or(|new| {
+                    new.endpoint != old.endpoint || new.spec.uses_gateway() != old.spec.uses_gateway()
+                }) {
                     let joining = store.service_tasks(old.id).filter(|task| needs_addresses(store, task));
                     self.queued.extend(joining.map(|task| task.id));
                     self.queued.append(&mut self.blocked);
                 }
+            }
+            Change::Network(Delta { old: None, new: Some(new) }) if new.id == GATEWAY_NETWORK => {
+                self.queued
+                    .extend(store.tasks().filter(|task| needs_addresses(store, task)).map(|task| task.id));
             }
             Change::Network(_) => self.queued.append(&mut self.blocked),
             Change::Cluster(_)
@@ -64,7 +74,7 @@ impl Allocator {
     }
 
     pub(crate) fn has_work(&self) -> bool {
-        !self.queued.is_empty()
+        !self.queued.is_empty() || self.recheck_gateways
     }
 
     /// Queues `task` for address allocation again. Call this if the leader's change to the task failed to commit.
@@ -75,6 +85,9 @@ impl Allocator {
     /// Allocates addresses for queued tasks and writes the tasks to `draft`, the leader's batch of uncommitted changes.
     /// Stops when the queue is empty or the batch is full.
     pub(crate) fn plan(&mut self, draft: &mut Draft<'_>) {
+        if std::mem::take(&mut self.recheck_gateways) {
+            gateway_network::plan(draft);
+        }
         let mut full: BTreeSet<NetworkId> = BTreeSet::new();
         while let Some(id) = self.queued.first().copied().filter(|_| !draft.is_full()) {
             self.queued.remove(&id);
@@ -121,7 +134,10 @@ impl Allocator {
 }
 
 fn needs_addresses(store: &Store, task: &Task) -> bool {
-    let joins_late =
-        || !task.status.state.is_final() && store.tracks_releases() && store.misses_ingress(task);
+    let joins_late = || {
+        !task.status.state.is_final()
+            && store.tracks_releases()
+            && (store.misses_ingress(task) || store.misses_gateway(task))
+    };
     task.should_run() && (task.status.state == TaskState::New || joins_late())
 }

@@ -1,8 +1,10 @@
 //! Allocation of a service's VIPs and published ports.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
-use super::{overlap, published_ports, vips};
+use mesh_policy::ROUTED_PORTS_MAX;
+
+use super::{gateway_network, overlap, published_ports, vips};
 use crate::id::ServiceId;
 use crate::object::{Network, ServiceEndpoint};
 use crate::refusal::Refusal;
@@ -27,16 +29,22 @@ pub(crate) fn service_endpoint(
 /// Validates the networks of a service. They must exist and must not list the ingress network explicitly. Their subnets
 /// must not overlap, because destination addresses would be ambiguous inside a task.
 ///
-/// If the service publishes a port, the ingress network must exist and is included in the overlap check.
+/// If the service publishes a port, the ingress network must exist and is included in the overlap check. So is the
+/// gateway network if the service has a route.
 fn check_networks(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
-    let mut joined: Vec<&Arc<Network>> = Vec::new();
+    if spec.routing().ports().collect::<BTreeSet<_>>().len() > ROUTED_PORTS_MAX {
+        let reason = format!("they lead to more than {ROUTED_PORTS_MAX} different ports; use fewer ports");
+        return Err(Refusal::invalid("routes", reason));
+    }
+    let gateway = spec.uses_gateway().then(|| gateway_network::existing_or_new(store)).transpose()?;
+    let mut joined: Vec<&Network> = gateway.iter().collect();
     if !spec.endpoint.ports.is_empty() {
         joined.push(store.ingress_network().ok_or(Refusal::NoIngress)?);
     }
     for attachment in &spec.task.networks {
         let text = attachment.network.to_string();
         let missing = || LookupError::NotFound { kind: ObjectKind::Network, text };
-        let network = store.network(attachment.network).filter(|network| !network.is_removed);
+        let network = store.network(attachment.network).filter(|network| network.is_visible());
         let network = network.ok_or_else(missing)?;
         if network.spec.ingress {
             let reason = format!(
@@ -45,7 +53,10 @@ fn check_networks(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
             );
             return Err(Refusal::invalid("networks", reason));
         }
-        if let Some(other) = joined.iter().find(|other| overlap(&other.subnet, &network.subnet)) {
+        joined.push(network);
+    }
+    for (index, network) in joined.iter().enumerate() {
+        if let Some(other) = joined[..index].iter().find(|other| overlap(&other.subnet, &network.subnet)) {
             return Err(Refusal::NetworksOverlap {
                 first: other.spec.name.to_string(),
                 first_subnet: other.subnet,
@@ -53,7 +64,6 @@ fn check_networks(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
                 second_subnet: network.subnet,
             });
         }
-        joined.push(network);
     }
     Ok(())
 }

@@ -4,7 +4,7 @@ use ipnet::IpNet;
 
 use super::next_address;
 use crate::id::NetworkId;
-use crate::object::{EndpointId, Network, Task, TaskEndpoint, TaskState};
+use crate::object::{EndpointId, GATEWAY_NETWORK, Network, Task, TaskEndpoint, TaskState};
 use crate::store::Store;
 
 /// The reason why a task's endpoints cannot be allocated. The message becomes the task's error.
@@ -31,21 +31,23 @@ pub(crate) fn task_endpoints(store: &Store, task: &Task) -> Result<Vec<TaskEndpo
     for network in task_networks(store, task).into_iter().filter(is_missing) {
         let network = store.network(network).ok_or(AddressError::Missing)?;
         let address = next_address(store, network, task.service).ok_or_else(|| full(network))?;
+        let is_late = is_late || network.id == GATEWAY_NETWORK;
         endpoints.push(TaskEndpoint { id, network: network.id, address, is_late });
         id = EndpointId(id.0.checked_add(1).ok_or(AddressError::IdsExhausted)?);
     }
     Ok(endpoints)
 }
 
-/// Returns the networks that a task joins: the ingress network if its service publishes a port, then those in its spec.
-/// A task on the host network joins none.
+/// Returns the networks that a task joins: the ingress network if its service publishes a port, then those in its spec,
+/// and then the gateway network if its service has a route. A task on the host network joins none.
 pub(crate) fn task_networks(store: &Store, task: &Task) -> Vec<NetworkId> {
     if task.spec.container.options.host_network {
         return Vec::new();
     }
     let publishes = store.service(task.service).is_some_and(|service| service.joins_ingress());
     let ingress = store.ingress_network().filter(|_| publishes).map(|network| network.id);
-    ingress.into_iter().chain(task.spec.networks.iter().map(|attachment| attachment.network)).collect()
+    let own = task.spec.networks.iter().map(|attachment| attachment.network);
+    ingress.into_iter().chain(own).chain(store.is_routed(task).then_some(GATEWAY_NETWORK)).collect()
 }
 
 fn full(network: &Network) -> AddressError {

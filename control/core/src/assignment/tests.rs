@@ -16,6 +16,7 @@ fn network(name: &str) -> NetworkView {
         gateway: "10.0.0.1".parse().unwrap(),
         internal: false,
         ingress: false,
+        gateways: [].into(),
         mtu: None,
         encrypted: false,
     }

@@ -102,7 +102,7 @@ fn check_excludes_node_addresses(store: &Store, subnet: IpNet) -> Result<IpNet, 
 /// The leader deletes the network after the last of these tasks has ended (`leader/removed_networks.rs`).
 pub fn remove_network(store: &Store, id: NetworkId, now: Timestamp) -> Result<Transaction, Refusal> {
     let missing = || LookupError::NotFound { kind: ObjectKind::Network, text: id.to_string() };
-    let network = store.network(id).filter(|network| !network.is_removed).ok_or_else(missing)?;
+    let network = store.network(id).filter(|network| network.is_visible()).ok_or_else(missing)?;
     let in_use = |user| Refusal::NetworkInUse { network: network.spec.name.to_string(), user };
     if let Some(service) = store.network_services(id).next() {
         return Err(in_use(format!("service {}", service.spec.name)));
@@ -159,6 +159,7 @@ fn new_network(
         subnet,
         gateway,
         is_removed: false,
+        gateways: [].into(),
     })
 }
 

@@ -1,5 +1,5 @@
-//! Tracks which nodes belong to which networks by counting their tasks. The ingress network is not tracked, because
-//! every node belongs to it.
+//! Tracks which nodes belong to which networks by counting their tasks. The ingress and gateway networks are not
+//! tracked, because every node belongs to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::store::{Change, Store};
 pub(super) struct NetworkMembers {
     counts: BTreeMap<NodeId, BTreeMap<NetworkId, u32>>,
     nodes: BTreeMap<NetworkId, BTreeSet<NodeId>>,
-    ingress: Option<NetworkId>,
+    global: Vec<NetworkId>,
 }
 
 /// The networks that one node joined and left as a result of one Raft log entry.
@@ -27,8 +27,7 @@ pub(super) struct MembershipChange {
 
 impl NetworkMembers {
     pub(super) fn new(store: &Store) -> Self {
-        let ingress = store.ingress_network().map(|network| network.id);
-        let mut members = Self { ingress, ..Self::default() };
+        let mut members = Self { global: store.global_networks().collect(), ..Self::default() };
         store.tasks().for_each(|task| members.count(task, 1));
         members
     }
@@ -91,7 +90,7 @@ impl NetworkMembers {
 
     fn memberships(&self, task: &Task) -> Vec<(NodeId, NetworkId)> {
         let networks = task.endpoints.iter().map(|endpoint| endpoint.network);
-        let counted = networks.filter(|network| Some(*network) != self.ingress);
+        let counted = networks.filter(|network| !self.global.contains(network));
         match task.node.filter(|_| node_view::is_assigned(task)) {
             Some(node) => counted.map(|network| (node, network)).collect(),
             None => Vec::new(),

@@ -16,7 +16,8 @@ use crate::encryption::{ENCRYPTION_VERSION, Stage, is_assigned_number};
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::label;
 use crate::object::{
-    Cluster, EndpointId, Network, Node, NodeState, Service, Task, TaskState, VOLUME_IDENTITY_VERSION,
+    Cluster, EndpointId, GATEWAY_NETWORK, Network, Node, NodeState, Service, Task, TaskState,
+    VOLUME_IDENTITY_VERSION,
 };
 use crate::policy;
 use crate::port::Protocol;
@@ -157,11 +158,16 @@ pub(super) fn manager(node: &Node) -> Option<SocketAddr> {
     node.manager.as_ref().map(|manager| manager.addr)
 }
 
-/// Returns the networks that `node` forwards traffic for: those of its tasks and the ingress network.
+/// Returns the networks that `node` forwards traffic for: those of its tasks, and the ingress and gateway networks.
 pub(super) fn visible_networks(store: &Store, node: NodeId) -> BTreeSet<NetworkId> {
     let tasks = store.node_tasks(node).filter(|task| is_assigned(task));
     let joined = tasks.flat_map(|task| &task.endpoints).map(|endpoint| endpoint.network);
-    joined.chain(store.ingress_network().map(|network| network.id)).collect()
+    joined.chain(store.global_networks()).collect()
+}
+
+/// Returns whether every node receives `service`.
+pub(super) fn is_global(service: &Service) -> bool {
+    service.joins_ingress() || service.spec.uses_gateway()
 }
 
 pub(super) fn settings(cluster: &Cluster) -> ClusterSettings {
@@ -242,8 +248,8 @@ pub(super) fn service_name(service: &Service) -> String {
 /// Returns the network's name, VNI and subnet. Returns `None` for a removed network, because another network may reuse
 /// its name.
 pub(super) fn network_name(network: &Network) -> Option<NetworkName> {
-    let Network { spec, vni, subnet, is_removed, .. } = network;
-    (!is_removed).then(|| NetworkName { name: spec.name.to_string(), vni: *vni, subnet: *subnet })
+    let Network { spec, vni, subnet, .. } = network;
+    network.is_visible().then(|| NetworkName { name: spec.name.to_string(), vni: *vni, subnet: *subnet })
 }
 
 pub(super) fn network(network: &Network) -> NetworkView {
@@ -256,6 +262,7 @@ pub(super) fn network(network: &Network) -> NetworkView {
         ingress: network.spec.ingress,
         mtu: network.spec.mtu,
         encrypted: network.spec.labels.contains_key(label::ENCRYPTED),
+        gateways: network.gateways.clone(),
     }
 }
 
@@ -294,7 +301,6 @@ pub(super) fn task_endpoints(store: &Store, task: Option<&Arc<Task>>) -> BTreeMa
         store.node(node).map_or(("", ""), |it| (&it.description.hostname, &it.description.arch));
     let context = Context::new(TaskValues { task, node, hostname, arch });
     let hostname = task.spec.container.hostname.as_ref().and_then(|text| context.render_hostname(text).ok());
-    let ingress = store.ingress_network().filter(|_| store.cluster_version() >= ENCRYPTION_VERSION);
     let view = |endpoint: &crate::object::TaskEndpoint| EndpointView {
         network: endpoint.network,
         address: endpoint.address,
@@ -305,8 +311,10 @@ pub(super) fn task_endpoints(store: &Store, task: Option<&Arc<Task>>) -> BTreeMa
         service: task.service,
         active,
         is_failing: task.is_last_resort() && store.tracks_releases(),
-        is_encrypted: ingress
-            .is_some_and(|it| it.id == endpoint.network && store.is_always_encrypted(task, it.id)),
+        is_encrypted: store.cluster_version() >= ENCRYPTION_VERSION
+            && store
+                .global_networks()
+                .any(|id| id == endpoint.network && store.is_always_encrypted(task, id)),
         leaves: task.desired_state > TaskState::Running,
         node_is_away,
         spec_version: task.spec_version,
@@ -337,6 +345,7 @@ pub(super) fn service(
     let joined = service.spec.task.networks.iter().filter(|attachment| is_visible(attachment.network));
     let ingress =
         service.joins_ingress() && store.ingress_network().is_some_and(|network| is_visible(network.id));
+    let is_public = ingress || (service.spec.uses_gateway() && is_visible(GATEWAY_NETWORK));
     let published = service.endpoint.ports.iter().filter(|_| ingress);
     let labels = service.spec.labels.parsed();
     let mut balancing = Balancing::of(labels);
@@ -351,7 +360,7 @@ pub(super) fn service(
         joins_sockets: false,
         routing: service.spec.routing().clone(),
         canary: service.rejected_canary().or_else(|| service.canary()),
-        clients: clients.filter(|_| ingress).cloned(),
+        clients: clients.filter(|_| is_public).cloned(),
         vips: vips.map(|(network, address)| (*network, *address)).collect(),
         aliases: joined.map(|attachment| (attachment.network, attachment.aliases.clone())).collect(),
         published: published
@@ -364,5 +373,5 @@ pub(super) fn service(
             })
             .collect(),
     };
-    (ingress || !view.aliases.is_empty()).then_some(view)
+    (is_public || !view.aliases.is_empty()).then_some(view)
 }

@@ -19,6 +19,18 @@ impl Store {
             && self.ingress_network().is_some_and(|network| !joined(network.id))
     }
 
+    /// Returns whether the task needs an endpoint in the gateway network.
+    pub(crate) fn is_routed(&self, task: &Task) -> bool {
+        self.gateway_network().is_some()
+            && !task.spec.container.options.host_network
+            && self.service(task.service).is_some_and(|service| service.spec.uses_gateway())
+    }
+
+    /// Returns [`Self::misses_ingress`] for routes and the gateway network.
+    pub fn misses_gateway(&self, task: &Task) -> bool {
+        task.status.state > TaskState::New && task.gateway_endpoint().is_none() && self.is_routed(task)
+    }
+
     /// Returns whether the task has been asked to stop, but may still serve its open connections on a node that is up.
     pub fn is_stopping(&self, task: &Task) -> bool {
         !task.should_run() && task.status.state == TaskState::Running && is_active_on_live_node(self, task)

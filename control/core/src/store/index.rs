@@ -8,13 +8,13 @@ use std::sync::Arc;
 use super::integrity::has_endpoint;
 use super::{Key, Store};
 use crate::id::NetworkId;
-use crate::object::{EndpointId, Network, Service, Task, TaskEndpoint, Vni};
+use crate::object::{EndpointId, GATEWAY_NETWORK, Network, Service, Task, TaskEndpoint, Vni};
 use crate::port::PublishMode;
 
 impl Store {
     pub(super) fn index_network(&mut self, old: Option<&Network>, new: Option<&Network>) {
         if let Some(old) = old {
-            if !old.is_removed {
+            if old.is_visible() {
                 self.network_names.remove(&old.spec.name.as_str().to_ascii_lowercase());
             }
             self.addresses.remove(&(old.id, old.gateway));
@@ -24,7 +24,7 @@ impl Store {
             }
         }
         if let Some(new) = new {
-            if !new.is_removed {
+            if new.is_visible() {
                 self.network_names.insert(new.spec.name.as_str().to_ascii_lowercase(), new.id);
             }
             self.addresses.insert((new.id, new.gateway), Key::Network(new.id));
@@ -116,7 +116,8 @@ impl Store {
 
     fn networks_of(&self, service: &Service) -> Vec<NetworkId> {
         let joined = service.spec.task.networks.iter().map(|attachment| attachment.network);
-        joined.chain(self.ingress.filter(|_| service.joins_ingress())).collect()
+        let gateway = service.spec.uses_gateway().then_some(GATEWAY_NETWORK);
+        joined.chain(gateway).chain(self.ingress.filter(|_| service.joins_ingress())).collect()
     }
 
     fn advance_next_endpoint(&mut self, id: EndpointId) {

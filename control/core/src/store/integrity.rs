@@ -48,7 +48,7 @@ impl Store {
         let taken = |what, owner| Err(Conflict::Taken { key, what, owner });
         if let Some(owner) = self.network_names.get(&new.spec.name.as_str().to_ascii_lowercase())
             && *owner != new.id
-            && !new.is_removed
+            && new.is_visible()
         {
             return taken(UniqueValue::Name(new.spec.name.to_string()), Key::Network(*owner));
         }

@@ -59,7 +59,7 @@ impl Store {
     pub fn find_network(&self, text: &str) -> Result<&Arc<Network>, LookupError> {
         let named = self.network_by_name(text).into_iter();
         let found = pick(ObjectKind::Network, text, &self.networks, named, |network| network.id.to_string())?;
-        if found.is_removed {
+        if !found.is_visible() {
             return Err(LookupError::NotFound {
                 kind: ObjectKind::Network,
                 text: text.chars().take(128).collect(),

@@ -10,7 +10,9 @@ use super::{ContentTable, Key, Object, Store};
 use crate::encryption::{ENCRYPTION_VERSION, Stage};
 use crate::id::{ConfigKind, NetworkId, NodeId, SecretKind, ServiceId, TaskId};
 use crate::label::ENCRYPTED;
-use crate::object::{Cluster, EndpointId, Network, Node, NodeState, RELEASE_VERSION, Service, Task};
+use crate::object::{
+    Cluster, EndpointId, GATEWAY_NETWORK, Network, Node, NodeState, RELEASE_VERSION, Service, Task,
+};
 use crate::port::{Port, Protocol};
 use crate::spec::RaftTicks;
 use crate::version::{ClusterVersion, VersionRange};
@@ -54,9 +56,11 @@ impl Store {
     /// Returns whether traffic to `task` in `network` is encrypted even while cluster-wide encryption is off.
     pub fn is_always_encrypted(&self, task: &Task, network: NetworkId) -> bool {
         let is_encrypted = |id| self.network(id).is_some_and(|it| it.spec.labels.contains_key(ENCRYPTED));
+        // The gateway's traffic is encrypted like that of a published port.
         is_encrypted(network)
+            || (network == GATEWAY_NETWORK && self.ingress.is_some_and(is_encrypted))
             || (self.cluster_version() >= ENCRYPTION_VERSION
-                && self.ingress_network().is_some_and(|it| it.id == network)
+                && self.global_networks().any(|id| id == network)
                 && task.endpoints.iter().any(|endpoint| is_encrypted(endpoint.network)))
     }
 
@@ -104,9 +108,9 @@ impl Store {
         self.nodes.values()
     }
 
-    /// Returns all networks that are not marked as removed, in ID order.
+    /// Returns all networks that are [visible](Network::is_visible), in ID order.
     pub fn networks(&self) -> impl Iterator<Item = &Arc<Network>> {
-        self.networks.values().filter(|network| !network.is_removed)
+        self.networks.values().filter(|network| network.is_visible())
     }
 
     /// Returns the networks that are marked as removed but not yet deleted.
@@ -150,6 +154,16 @@ impl Store {
     /// Returns the ingress network, which carries traffic to published ports.
     pub fn ingress_network(&self) -> Option<&Arc<Network>> {
         self.ingress.and_then(|id| self.networks.get(&id))
+    }
+
+    /// Returns the [`GATEWAY_NETWORK`], or `None` if the cluster has never had a route.
+    pub fn gateway_network(&self) -> Option<&Arc<Network>> {
+        self.networks.get(&GATEWAY_NETWORK)
+    }
+
+    /// Returns the ingress and gateway networks, which every node receives.
+    pub(crate) fn global_networks(&self) -> impl Iterator<Item = NetworkId> {
+        self.ingress.into_iter().chain(self.gateway_network().map(|network| network.id))
     }
 
     /// Returns a service's tasks, sorted by slot and then by ID.

@@ -135,10 +135,10 @@ pub struct Delta<T> {
 }
 
 impl Delta<Network> {
-    /// Returns the change as API clients see it. A network that is marked as removed is treated as if it did not exist.
+    /// Returns the change as API clients see it. A network that is removed or hidden is treated as if it did not exist.
     #[must_use]
     pub fn client_view(&self) -> Self {
-        let seen = |side: &Option<Arc<Network>>| side.clone().filter(|network| !network.is_removed);
+        let seen = |side: &Option<Arc<Network>>| side.clone().filter(|network| network.is_visible());
         Self { old: seen(&self.old), new: seen(&self.new) }
     }
 }

@@ -247,7 +247,7 @@ impl Agent {
     }
 
     fn update(&mut self, update: AssignmentUpdate) {
-        let policies = self.set.policies.clone();
+        let (policies, services) = (self.set.policies.clone(), self.set.services.clone());
         if let Err(error) = self.set.apply_update(&mut self.version, update) {
             // The update is not based on the agent's current assignment version, so log and discard it. This should not
             // happen, because the version was already checked when the update arrived from the manager.
@@ -265,7 +265,12 @@ impl Agent {
             changed
         });
         let set = &self.set;
-        for ManagedTask { task, last_policy, .. } in self.tasks.values_mut() {
+        for ManagedTask { task, last_policy, last_routing, .. } in self.tasks.values_mut() {
+            if !set.names.services.contains_key(&task.service)
+                && let Some(removed) = services.get(&task.service)
+            {
+                *last_routing = Some(removed.routing.clone());
+            }
             if set.tasks.contains_key(&task.id) && set.names.services.contains_key(&task.service) {
                 *last_policy = None;
             } else if let Some(policy) = policies.get(&task.service) {

@@ -40,6 +40,7 @@ fn facts(cluster: &VirtualCluster, id: NodeId) -> LocalFacts {
         dns_client: Ipv4Addr::new(198, 18, 1, last),
         dns: task.spec.container.dns.clone(),
         endpoints: task.endpoints.clone(),
+        routed: None,
         serving: serves(task),
         is_failing: false,
         has_ended: false,

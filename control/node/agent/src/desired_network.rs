@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use mesh_core::assignment::{AssignmentSet, EndpointView, NetworkView, PeerView, PublishedView, ServiceView};
 use mesh_core::id::{NetworkId, NodeId, ServiceId};
+use mesh_core::object::GATEWAY_NETWORK;
 use mesh_core::{balancing, port, spec};
 use mesh_dataplane::desired::{
     Balancing, DesiredState, Endpoint, GuardedPort, IngressReply, LocalEndpoint, LocalNode, Location, Method,
@@ -14,12 +15,12 @@ use mesh_dataplane::desired::{
 use mesh_dataplane::interface_names::LOOPBACK;
 use mesh_policy::{Label, Policy};
 
-use super::egress;
 use super::encryption::desired::{is_protected, is_protected_here, level};
 use super::facts::{LocalFacts, LocalTask};
 use super::kept_addresses::kept_addresses;
 use super::reachability::{has_dead_tunnel, is_lost, is_on_down_node, prefer};
 use super::weights::set_weights;
+use super::{egress, gateway_network};
 
 /// Computes the node's desired networks, endpoints, VIPs and published ports. `Dataplane::apply` programs the result
 /// into the kernel.
@@ -82,16 +83,20 @@ fn networks(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Network> {
             VXLAN_OVERHEAD
         }
     };
-    let network = |view: &NetworkView| Network {
+    let mtu =
+        |view: &NetworkView| view.mtu.unwrap_or_else(|| facts.node.path_mtu.saturating_sub(overhead(view)));
+    // Users cannot configure the gateway network, so it has the MTU of the ingress network.
+    let ingress = set.networks.values().find(|view| view.ingress);
+    let network = |id: NetworkId, view: &NetworkView| Network {
         name: view.name.clone(),
         subnet: view.subnet,
         gateway: view.gateway,
-        mtu: view.mtu.unwrap_or_else(|| facts.node.path_mtu.saturating_sub(overhead(view))),
+        mtu: mtu(ingress.filter(|_| id == GATEWAY_NETWORK).unwrap_or(view)),
         internal: view.internal,
         ingress: view.ingress,
     };
     let egress = facts.tasks.values().filter_map(|local| egress::network(local, facts.node.path_mtu));
-    set.networks.values().map(|view| (view.vni.0, network(view))).chain(egress).collect()
+    set.networks.iter().map(|(id, view)| (view.vni.0, network(*id, view))).chain(egress).collect()
 }
 
 /// Returns the number of every other node. Skips any node that has the same number as this one. Such a
@@ -118,7 +123,8 @@ fn endpoints(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Endpoint>
         Some((id.0, Endpoint { vni, address, location, weight: 1, service, version, task, encrypted }))
     });
     let here = facts.tasks.values().flat_map(|local| local_endpoints(set, local));
-    remote.chain(here).chain(facts.tasks.values().filter_map(egress::endpoint)).collect()
+    let routed = gateway_network::endpoints(set, facts, &others);
+    remote.chain(here).chain(routed).chain(facts.tasks.values().filter_map(egress::endpoint)).collect()
 }
 
 /// Returns the endpoints of a local task in interface order. The first is `eth0` and carries the DNS traffic. The

@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::{IpNet, Ipv4Net};
 use mesh_core::assignment::{AssignmentSet, EndpointView, NetworkView, PublishedView, ServiceView};
 use mesh_core::id::{NetworkId, ServiceId, TaskId};
+use mesh_core::object::GATEWAY_NETWORK;
 use mesh_core::port::PublishMode;
 use mesh_core::{name, port};
 use mesh_dataplane::validate::DNS_CLIENTS;
@@ -27,9 +28,9 @@ const NODE_RANGES: [Ipv4Net; 2] = [Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0
 
 /// Computes the DNS table for this node's tasks and host processes. `version` becomes the table's version.
 ///
-/// Tasks get no names for the ingress network, so services that only share published ports cannot discover each other.
+/// Tasks get no names for the ingress and gateway networks, so services that share only those cannot discover each other.
 pub fn dns_table(set: &AssignmentSet, facts: &LocalFacts, version: u64) -> Table {
-    let networks = set.networks.iter().filter(|(_, view)| !view.ingress);
+    let networks = set.networks.iter().filter(|(id, view)| !view.ingress && **id != GATEWAY_NETWORK);
     let tasks = tasks_by_network(set);
     let none = Tasks::new();
     let zone = |(id, view): (&NetworkId, &NetworkView)| {

@@ -60,8 +60,10 @@ pub struct LocalTask {
     pub dns_client: Ipv4Addr,
     /// DNS settings from the task's spec.
     pub dns: DnsConfig,
-    /// The task's endpoints, in interface order.
+    /// The task's endpoints outside the gateway network, in interface order.
     pub endpoints: Vec<TaskEndpoint>,
+    /// The task's endpoint in the gateway network, and the policy that admits the gateways to it.
+    pub routed: Option<(TaskEndpoint, Policy)>,
     /// Whether the task accepts new flows: it is not draining, its process has not ended, and its health check, if any,
     /// passes.
     pub serving: bool,

@@ -106,7 +106,7 @@ pub fn standalone(
 fn own_address(task: &Task, set: &AssignmentSet) -> Option<IpAddr> {
     let is_ingress =
         |endpoint: &&TaskEndpoint| set.networks.get(&endpoint.network).is_some_and(|view| view.ingress);
-    task.endpoints.iter().min_by_key(is_ingress).map(|endpoint| endpoint.address)
+    task.visible_endpoints().min_by_key(is_ingress).map(|endpoint| endpoint.address)
 }
 
 /// Returns the lines of `/etc/hosts` for [`OWN_NAMES`](mesh_core::label::OWN_NAMES). A name that is not a network alias
@@ -135,7 +135,7 @@ fn options(options: &ContainerOptions, context: &Context<'_>) -> Result<Containe
 }
 
 fn networks(task: &Task, set: &AssignmentSet) -> Vec<TaskNetwork> {
-    let joined = task.endpoints.iter().filter_map(|endpoint| {
+    let joined = task.visible_endpoints().filter_map(|endpoint| {
         let network = set.networks.get(&endpoint.network)?.clone();
         Some(TaskNetwork { endpoint: endpoint.clone(), network })
     });

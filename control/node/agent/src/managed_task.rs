@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::assignment::AssignmentSet;
@@ -9,6 +10,7 @@ use mesh_core::name::is_sandbox;
 use mesh_core::object::{Health, Task, TaskDeparture, TaskState, TaskStatus};
 use mesh_core::time::Timestamp;
 use mesh_policy::Policy;
+use mesh_route::Routing;
 use mesh_rpc::backoff::Backoff;
 use mesh_rpc::clock::now;
 use mesh_runtime::error::Origin;
@@ -60,6 +62,8 @@ pub(super) struct ManagedTask {
     /// The network policy that was in effect when the task lost its assignment or its service was removed. It protects
     /// the task until the task has stopped.
     pub last_policy: Option<Policy>,
+    /// The routes of the task's service when the service was removed. The gateways can finish their requests to them.
+    pub last_routing: Option<Arc<Routing>>,
     /// The first generation (version number) of the node's network configuration that includes the latest change to
     /// this task's endpoints. The value is `u64::MAX` until the agent has computed that generation.
     pub required_generation: u64,
@@ -109,6 +113,7 @@ impl ManagedTask {
             status,
             dns_client,
             last_policy,
+            last_routing: None,
             required_generation: u64::MAX,
             prober: None,
             health_unreported: false,
@@ -275,11 +280,17 @@ impl ManagedTask {
         if self.run.endpoint_phase == EndpointPhase::Detached || self.uses_host_network() {
             return None;
         }
+        let routed = self.task.gateway_endpoint().map(|endpoint| {
+            let routing = set.services.get(&self.task.service).map(|service| &service.routing);
+            let ports = routing.or(self.last_routing.as_ref()).into_iter().flat_map(|it| it.ports());
+            (endpoint.clone(), Policy::of_routes(self.task.service.bits(), ports))
+        });
         Some(LocalTask {
             netns: self.run.prepared.as_ref()?.netns.clone(),
             dns_client: self.dns_client?,
             dns: self.task.spec.container.dns.clone(),
-            endpoints: self.task.endpoints.clone(),
+            endpoints: self.task.visible_endpoints().cloned().collect(),
+            routed,
             serving: self.run.serves(),
             is_failing: self.run.is_failing(),
             has_ended: self.run.process.has_ended(),

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use mesh_core::assignment::{AssignmentChanges, AssignmentSet, ClusterNames};
 use mesh_core::id::{NetworkId, NodeId, ServiceId};
-use mesh_core::object::EndpointId;
+use mesh_core::object::{EndpointId, GATEWAY_NETWORK};
 
 use crate::desired_network::desired_state;
 use crate::dns_table::dns_table;
@@ -82,8 +82,9 @@ impl NetworkRenderer {
             old_facts.iter().flat_map(|old| [(&old.tasks, &facts.tasks), (&facts.tasks, &old.tasks)])
         {
             let tasks = one.iter().filter(|(id, task)| other.get(id) != Some(task));
-            let views =
-                tasks.flat_map(|(_, task)| &task.endpoints).filter_map(|it| set.endpoints.get(&it.id));
+            let own =
+                tasks.flat_map(|(_, task)| task.endpoints.iter().chain(task.routed.iter().map(|it| &it.0)));
+            let views = own.filter_map(|it| set.endpoints.get(&it.id));
             dirty.extend(views.map(|view| view.service));
         }
         let mut affected = dirty.clone();
@@ -161,7 +162,7 @@ fn claims(set: &AssignmentSet) -> impl Iterator<Item = ((NetworkId, String), Ser
             view.aliases.iter().map(|(network, aliases)| (*network, aliases.iter().chain([&view.name])));
         names.flat_map(move |(network, names)| names.map(move |name| (network, name, *id)))
     });
-    let of_tasks = set.endpoints.values().flat_map(|view| {
+    let of_tasks = set.endpoints.values().filter(|view| view.network != GATEWAY_NETWORK).flat_map(|view| {
         view.hostname.iter().chain([&view.task_name]).map(|name| (view.network, name, view.service))
     });
     let key = |name: &str| name.to_ascii_lowercase().trim_start_matches("tasks.").to_owned();

@@ -112,6 +112,7 @@ fn network(id: u128, name: &str, third: u8) -> (NetworkId, NetworkView) {
         gateway: address(third, 1),
         internal: id == BACK,
         ingress: id == INGRESS,
+        gateways: [].into(),
         mtu: None,
         encrypted: false,
     };
@@ -209,6 +210,7 @@ pub fn local() -> LocalTask {
         dns_client: Ipv4Addr::new(198, 18, 1, 2),
         dns: DnsConfig::default(),
         endpoints: task(2, 1).endpoints,
+        routed: None,
         serving: true,
         is_failing: false,
         has_ended: false,

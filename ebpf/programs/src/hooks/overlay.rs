@@ -118,6 +118,9 @@ fn to_task(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Result<Verdi
         Some(endpoint) if endpoint.ifindex != 0 => endpoint,
         _ => return Err(DropReason::NotLocal.into()),
     };
+    if lacks_encryption(packet.skb, target) {
+        return Err(DropReason::Unencrypted.into());
+    }
     let key = packet.key();
     let has_ports = !matches!(packet.kind, PacketKind::EchoRequest | PacketKind::Other);
     let flow = if has_ports { ownership::find_for_sender(&key, sender.id) } else { None };
@@ -133,7 +136,7 @@ fn to_task(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Result<Verdi
                 return Ok(Verdict::DROP);
             }
             packet.sender = target.id;
-            return overlay::forward(packet, sender, config);
+            return overlay::forward(packet, target.flags, sender, config);
         }
     }
     if has_ports {
@@ -143,10 +146,10 @@ fn to_task(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Result<Verdi
     overlay::deliver(packet, target)
 }
 
-/// Returns whether the packet arrived in plaintext although its sender is on an encrypted network.
+/// Returns whether the packet arrived in plaintext although `side`, its sender or target, requires encryption.
 #[inline(always)]
-fn lacks_encryption(skb: Skb, sender: &Endpoint) -> bool {
-    sender.flags & ENCRYPTED != 0 && !encryption::is_decrypted(skb)
+fn lacks_encryption(skb: Skb, side: &Endpoint) -> bool {
+    side.flags & ENCRYPTED != 0 && !encryption::is_decrypted(skb)
 }
 
 /// Handles a packet that leaves through an uplink. Drops the packet if it imitates this node's VXLAN traffic. If it is

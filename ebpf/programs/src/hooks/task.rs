@@ -151,7 +151,7 @@ fn send_plain(
     if interface.policy != 0 && packet.is_ping() {
         policy::note_ping(interface.policy, interface.endpoint, endpoint.id);
     }
-    overlay::forward(packet, endpoint, config)
+    overlay::forward(packet, interface.flags, endpoint, config)
 }
 
 /// Returns the endpoint (a task's network attachment) that owns the packet's destination address, if any. Rejects the
@@ -213,7 +213,7 @@ fn send_flow(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig
         Some(known) => known,
         None => start(packet, &key, interface, config, now)?,
     };
-    follow(packet, &rewrite, kind, backend, config)
+    follow(packet, &rewrite, kind, backend, interface, config)
 }
 
 /// Applies reverse NAT to a reply that a task sends, and forwards the reply to the side that opened the connection.
@@ -247,7 +247,7 @@ fn reply(
         return ingress_reply::send(packet, node, through, interface.flags, config);
     }
     overlay::count_reverse(packet.skb, kind);
-    overlay::forward(packet, client.ok_or(DropReason::NoEndpoint)?, config)
+    overlay::forward(packet, interface.flags, client.ok_or(DropReason::NoEndpoint)?, config)
 }
 
 /// Applies NAT to a packet that travels from a flow's client to its server, and forwards the packet. `new` holds the
@@ -261,6 +261,7 @@ fn follow(
     new: &Tuple,
     kind: u8,
     backend: &Endpoint,
+    interface: &TaskInterface,
     config: &NodeConfig,
 ) -> Result<Verdict, Reject> {
     if kind == Kind::Egress as u8 {
@@ -275,7 +276,7 @@ fn follow(
         overlay::fits(packet, overlay::tunnel_mtu(backend.node, config))?;
     }
     nat::rewrite(packet, new)?;
-    overlay::forward(packet, backend, config)
+    overlay::forward(packet, interface.flags, backend, config)
 }
 
 /// Selects the destination for a packet that has no conntrack entry. Creates a conntrack entry if the packet can start

@@ -29,20 +29,27 @@ pub fn deliver(packet: &Packet, endpoint: &Endpoint) -> Result<Verdict, Reject> 
 
 /// Forwards a task's packet to a local or remote endpoint in its network. For a remote endpoint, the path continues on
 /// that node in `hooks::overlay`. The inner source MAC address then carries the sender's endpoint ID.
+///
+/// The packet is encrypted if either side requires that. The sides differ only between a gateway and a task.
 #[inline(always)]
-pub fn forward(packet: &Packet, endpoint: &Endpoint, config: &NodeConfig) -> Result<Verdict, Reject> {
+pub fn forward(
+    packet: &Packet,
+    sender_flags: u32,
+    endpoint: &Endpoint,
+    config: &NodeConfig,
+) -> Result<Verdict, Reject> {
     if endpoint.ifindex != 0 {
         count(packet.skb, Path::Local);
         return deliver(packet, endpoint);
     }
     let mtu = tunnel_mtu(endpoint.node, config);
     // The encryption server splits large packets itself.
-    if !encryption::applies(endpoint.flags, config) {
+    if !encryption::applies(endpoint.flags | sender_flags, config) {
         fits(packet, mtu)?;
         count(packet.skb, Path::OverlayOut);
     }
     nat::set_macs(packet.skb, task_mac(packet.sender), mac_of(endpoint.address))?;
-    encapsulate(packet, endpoint.vni, endpoint.node, mtu, endpoint.flags, config)
+    encapsulate(packet, endpoint.vni, endpoint.node, mtu, endpoint.flags | sender_flags, config)
 }
 
 /// Returns whether a tunnelled packet was sent by the endpoint `sender`, according to the endpoint ID in its inner

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use mesh_core::assignment::{AssignmentSet, EndpointView, PeerView};
 use mesh_core::encryption::{ENCRYPTION_VERSION, Stage};
 use mesh_core::id::{NetworkId, NodeId};
+use mesh_core::object::GATEWAY_NETWORK;
 use mesh_dataplane::desired::Encryption;
 use mesh_encryption::{PeerSettings, PublicKey, Settings};
 
@@ -22,6 +23,10 @@ pub(crate) fn is_protected(set: &AssignmentSet, view: &EndpointView) -> bool {
 
 /// Returns [`is_protected`] for a local task's endpoint in `network`, which the managers may no longer list.
 pub(crate) fn is_protected_here(set: &AssignmentSet, task: &LocalTask, network: NetworkId) -> bool {
+    if network == GATEWAY_NETWORK {
+        return set.networks.values().any(|view| view.ingress && view.encrypted)
+            || task.endpoints.iter().any(|it| is_encrypted(set, it.network));
+    }
     let is_published = set.role_spec.cluster_version >= ENCRYPTION_VERSION
         && set.networks.get(&network).is_some_and(|view| view.ingress);
     task.endpoints.iter().any(|it| (is_published || it.network == network) && is_encrypted(set, it.network))

@@ -261,7 +261,7 @@ pub fn egress_endpoint(store: &Store, task: &Task) -> Result<u32, Obstacle> {
     let is_open = |network| store.network(network).is_some_and(|network| !network.spec.internal);
     match task.endpoints.iter().find(|endpoint| is_open(endpoint.network)) {
         Some(endpoint) => Ok(endpoint.id.0),
-        None if task.endpoints.is_empty() => Ok(0),
+        None if task.visible_endpoints().next().is_none() => Ok(0),
         None => Err(Obstacle {
             check: "network",
             detail: format!("{} has only internal networks", task.name()),
