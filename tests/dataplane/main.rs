@@ -10,6 +10,7 @@ mod firewall;
 mod floods;
 mod flow_counters;
 mod fragments;
+mod gateway;
 mod host_settings;
 mod lifetimes;
 mod links;

@@ -73,6 +73,7 @@ mod registry;
 mod reset;
 mod resolvers;
 mod restart;
+mod routed_tasks;
 mod run;
 mod run_dir;
 mod secrets;

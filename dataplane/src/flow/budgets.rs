@@ -189,6 +189,14 @@ mod tests {
     }
 
     #[test]
+    fn gateway_is_not_blocked_but_leaves_space() {
+        let gateway = Owner::task(GATEWAY_ENDPOINTS + 2);
+        let census = filled_by([gateway; 10], true);
+        assert_eq!(census.budget(gateway, 0).is_tcp_blocked, 0);
+        assert!(census.budget(Owner::task(1), 0).granted > CAPACITY / 16);
+    }
+
+    #[test]
     fn many_clients_leave_space_for_tasks() {
         let census = filled_by((1..1000).map(client), true);
         assert!(census.budget(Owner::task(1), 0).granted > CAPACITY / 10);

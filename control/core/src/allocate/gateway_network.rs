@@ -10,7 +10,7 @@ use ipnet::{IpNet, Ipv4Net};
 use super::{next_vni, overlap, specific_routes};
 use crate::draft::Draft;
 use crate::id::NodeId;
-use crate::object::{GATEWAY_NETWORK, Meta, Network, NodeState};
+use crate::object::{GATEWAY_NETWORK, Meta, Network};
 use crate::refusal::Refusal;
 use crate::spec::{Labels, NetworkSpec};
 use crate::store::{Change, Store};
@@ -90,7 +90,7 @@ fn choose_subnet(store: &Store) -> Option<IpNet> {
     let unused: Vec<IpNet> = pools
         .chain(&private)
         .filter_map(|pool| pool.subnets(PREFIX_LEN).ok())
-        .flat_map(|subnets| Vec::from_iter(subnets).into_iter().rev())
+        .flat_map(|subnets| subnets.collect::<Vec<_>>().into_iter().rev())
         .filter(|subnet| !store.subnets().any(|taken| overlap(&taken, subnet)))
         .collect();
     let routes = || store.nodes().flat_map(|node| specific_routes(&node.description));
@@ -111,7 +111,7 @@ fn gateways(store: &Store, network: &Network) -> BTreeMap<NodeId, IpAddr> {
         network.subnet.hosts().take((GATEWAY_ADDRESSES - 1).into()).filter(|it| !used.contains(it));
     store
         .nodes()
-        .filter(|node| node.status.state != NodeState::Disconnected && store.is_gateway_node(node.id))
+        .filter(|node| store.is_gateway_node(node.id))
         .filter_map(|node| Some((node.id, network.gateways.get(&node.id).copied().or_else(|| free.next())?)))
         .collect()
 }

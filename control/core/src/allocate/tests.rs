@@ -1,5 +1,6 @@
 //! Tests for the allocation of subnets, addresses and ports.
 
+mod gateway_network;
 mod kept_addresses;
 
 use std::collections::{BTreeMap, BTreeSet};

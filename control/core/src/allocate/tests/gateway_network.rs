@@ -1,0 +1,87 @@
+//! Tests the hidden network between the gateways and the tasks of routed services.
+
+use super::*;
+use crate::command::remove_network;
+use crate::label::{GATEWAY_CONSTRAINT, HTTP};
+use crate::object::GATEWAY_NETWORK;
+use crate::store::Store;
+use crate::time::Timestamp;
+
+fn route(spec: &mut ServiceSpec) {
+    spec.labels.insert(HTTP.into(), format!("{}.test:80", spec.name));
+}
+
+fn routed(name: &str, replicas: u32, networks: &[NetworkId]) -> ServiceSpec {
+    let mut spec = joining(name, replicas, networks);
+    route(&mut spec);
+    spec
+}
+
+fn settled_gateways(cluster: &mut VirtualCluster) -> Vec<String> {
+    cluster.run_for(SETTLE_TIME);
+    cluster.check_assignments();
+    cluster.store.gateway_network().unwrap().gateways.values().map(ToString::to_string).collect()
+}
+
+#[test]
+fn first_route_attaches_thousands_of_running_tasks() {
+    let mut cluster = VirtualCluster::new(3, 1);
+    let web = cluster.create_service(service_spec("web", 2000)).unwrap();
+    cluster.run_until(SETTLE_TIME * 30, |it| it.running(web) == 2000).unwrap();
+    assert!(cluster.store.gateway_network().is_none());
+    let before: Vec<_> = cluster.live(web).iter().map(|task| task.id).collect();
+    cluster.update_service(web, route).unwrap();
+    assert_eq!(settled_gateways(&mut cluster), ["10.255.192.2", "10.255.192.3", "10.255.192.4"]);
+    let tasks = cluster.live(web);
+    assert!(tasks.iter().map(|task| task.id).eq(before));
+    let lowest = tasks.iter().map(|task| task.gateway_endpoint().unwrap().address).min();
+    assert_eq!(lowest, Some([10, 255, 196, 0].into()));
+    let restored = Store::from_snapshot(&cluster.store.to_snapshot()).unwrap();
+    assert_eq!(restored.gateway_network(), cluster.store.gateway_network());
+}
+
+#[test]
+fn only_gateway_nodes_have_addresses() {
+    let mut cluster = VirtualCluster::new(3, 1);
+    let web = cluster.create_service(routed("web", 1, &[])).unwrap();
+    assert_eq!(settled_gateways(&mut cluster).len(), 3);
+    let constraint = format!("node.id=={}", NodeId::from_bits(2));
+    cluster.update_cluster(|spec| drop(spec.labels.insert(GATEWAY_CONSTRAINT.into(), constraint))).unwrap();
+    assert_eq!(settled_gateways(&mut cluster), ["10.255.192.3"]);
+    cluster.remove_service(web).unwrap();
+    assert!(settled_gateways(&mut cluster).is_empty());
+}
+
+#[test]
+fn stopping_task_waits_for_gateway_node() {
+    let mut cluster = VirtualCluster::new(2, 1);
+    let web = cluster.create_service(routed("web", 1, &[])).unwrap();
+    cluster.run_for(SETTLE_TIME);
+    let task = cluster.live(web).remove(0);
+    let other = cluster.store.nodes().find(|node| Some(node.id) != task.node).unwrap().id;
+    cluster.set_stuck(other, true);
+    cluster.scale_service(web, 0).unwrap();
+    cluster.run_for(SETTLE_TIME);
+    assert!(!cluster.store.task(task.id).unwrap().departure.unwrap().deregistered);
+}
+
+#[test]
+fn gateway_network_is_hidden_and_overlaps_nothing() {
+    let mut cluster = VirtualCluster::new(1, 1);
+    cluster.create_network(in_subnet("old", "10.255.200.0/24")).unwrap();
+    cluster.describe(NodeId::from_bits(1), |it| it.routes = vec!["10.255.130.0/24".parse().unwrap()]);
+    cluster.run_for(SETTLE_TIME);
+    let web = cluster.create_service(routed("web", 0, &[])).unwrap();
+    cluster.run_for(SETTLE_TIME);
+    cluster.remove_service(web).unwrap();
+    assert_eq!(subnet(&cluster, GATEWAY_NETWORK), "10.255.64.0/18");
+    assert!(cluster.store.networks().all(|network| network.id != GATEWAY_NETWORK));
+    for text in ["mesh-gateway", &GATEWAY_NETWORK.to_string()] {
+        cluster.store.find_network(text).unwrap_err();
+    }
+    remove_network(&cluster.store, GATEWAY_NETWORK, Timestamp::default()).unwrap_err();
+    cluster.create_service(joining("intruder", 1, &[GATEWAY_NETWORK])).unwrap_err();
+    let inside = cluster.create_network(in_subnet("mesh-gateway", "10.255.65.0/24")).unwrap();
+    let refusal = cluster.create_service(routed("both", 1, &[inside])).unwrap_err();
+    assert!(matches!(refusal, Refusal::NetworksOverlap { .. }), "{refusal}");
+}
