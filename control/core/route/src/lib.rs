@@ -6,6 +6,7 @@
 mod host;
 mod path;
 mod select;
+mod users;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -17,6 +18,7 @@ use minicbor::{Decode, Encode};
 pub use host::Host;
 pub use path::{AmbiguousPath, Prefix, RequestPath};
 pub use select::select;
+pub use users::{Users, UsersError};
 
 /// An invalid host or path of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

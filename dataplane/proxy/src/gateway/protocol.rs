@@ -12,6 +12,8 @@ use mesh_route::{Host, Routing};
 use mesh_traffic::Counts;
 use minicbor::{Decode, Encode};
 
+pub use crate::forward::{Backend, Role};
+
 /// The configuration of a gateway. Edit a clone of the previous table, so that [`Table::update`] skips shared entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Table {
@@ -99,38 +101,6 @@ pub struct Service {
     /// Whether each request goes to the task with the fewest requests in flight.
     #[n(5)]
     pub least_requests: bool,
-}
-
-/// A task that receives requests.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Backend {
-    /// The task's name, which is unique in the cluster.
-    #[n(0)]
-    pub task: String,
-    #[n(1)]
-    pub address: IpAddr,
-    /// The version of the task's spec.
-    #[n(2)]
-    pub version: u64,
-    /// The relative share of requests, which includes the canary's share.
-    #[n(3)]
-    pub weight: u64,
-    #[n(4)]
-    pub role: Role,
-}
-
-/// The requests that a task receives.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-#[cbor(index_only)]
-pub enum Role {
-    #[n(0)]
-    Preferred,
-    /// The task is healthy, but in another zone or on another node. It receives sticky requests and retries.
-    #[n(1)]
-    Reserve,
-    /// The task receives no new requests, and each connection to it closes once it is idle.
-    #[n(2)]
-    Draining,
 }
 
 /// A certificate chain and its private key, both in PEM.

@@ -1,0 +1,195 @@
+//! The body of a request. It is streamed, and a copy of a small body is kept for retries.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use hyper::Version;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::header::EXPECT;
+use hyper::http::request::Parts;
+use tokio::time::{Sleep, sleep, timeout};
+
+use super::{BUFFER_MAX, headers};
+use crate::lock;
+
+/// Maximum time that a client may pause in a body. It does not apply to gRPC streams.
+const STALL_TIMEOUT: Duration = Duration::from_mins(1);
+/// Time for which the rest of an unwanted HTTP/1 body is discarded. Closing a connection with unread data resets it, and
+/// the client would lose the response (RFC 9112, section 9.6).
+const LINGER: Duration = Duration::from_secs(5);
+
+/// A fault of the client in sending a body.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum UploadError {
+    #[error("the request body is too large")]
+    TooLarge,
+    #[error("the request body has stalled")]
+    Stalled,
+    #[error("the request body is malformed or incomplete")]
+    Broken,
+}
+
+/// The body of a client's request. The default is empty. Trailers are dropped, because they could forge any header.
+#[derive(Clone, Default)]
+pub(crate) struct Upload(Option<Arc<Mutex<Source>>>);
+
+struct Source {
+    /// `None` after the end of the body.
+    body: Option<Incoming>,
+    length: Option<u64>,
+    limit: u64,
+    received: u64,
+    /// All data that has been received, or `None` once it exceeds [`BUFFER_MAX`].
+    copy: Option<Vec<u8>>,
+    /// The number of the only attempt that may read.
+    attempt: u8,
+    error: Option<UploadError>,
+    stall: Option<Pin<Box<Sleep>>>,
+    is_grpc: bool,
+    is_http2: bool,
+    expects_continue: bool,
+}
+
+impl Upload {
+    pub fn new(head: &Parts, body: Incoming) -> Self {
+        Self((!body.is_end_stream()).then(|| {
+            Arc::new(Mutex::new(Source {
+                length: body.size_hint().exact(),
+                body: Some(body),
+                limit: u64::MAX,
+                received: 0,
+                copy: Some(Vec::new()),
+                attempt: 0,
+                error: None,
+                stall: None,
+                is_grpc: headers::is_grpc(head),
+                is_http2: head.version == Version::HTTP_2,
+                expects_continue: head.headers.contains_key(EXPECT),
+            }))
+        }))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Returns the number of bytes received so far.
+    pub fn received(&self) -> u64 {
+        self.0.as_deref().map_or(0, |source| lock(source).received)
+    }
+
+    /// Returns whether the task is waiting for more data from the client.
+    pub fn is_pending(&self) -> bool {
+        self.0.as_deref().is_some_and(|source| lock(source).stall.is_some())
+    }
+
+    /// Limits the body to `limit` bytes. Fails if the announced length is greater.
+    pub fn limit(&self, limit: u64) -> Result<(), UploadError> {
+        let Some(mut source) = self.0.as_deref().map(lock) else { return Ok(()) };
+        source.limit = limit;
+        if source.length > Some(limit) { Err(UploadError::TooLarge) } else { Ok(()) }
+    }
+
+    pub(super) fn error(&self) -> Option<UploadError> {
+        lock(self.0.as_ref()?).error
+    }
+
+    /// Detaches the previous attempt, and returns whether the body can be sent again from its start.
+    pub(super) fn rewind(&self) -> bool {
+        self.0.as_deref().map(lock).is_none_or(|mut source| {
+            source.attempt += 1;
+            source.copy.is_some() && source.error.is_none()
+        })
+    }
+
+    pub(super) fn body(&self) -> UploadBody {
+        UploadBody {
+            source: self.0.clone(),
+            attempt: self.0.as_deref().map_or(0, |it| lock(it).attempt),
+            sent: 0,
+        }
+    }
+}
+
+impl Source {
+    fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, UploadError>> {
+        let Some(body) = &mut self.body else { return Poll::Ready(Ok(None)) };
+        let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(context) else {
+            let stall = self.stall.get_or_insert_with(|| Box::pin(sleep(STALL_TIMEOUT)));
+            return if self.is_grpc {
+                Poll::Pending
+            } else {
+                stall.as_mut().poll(context).map(|()| Err(UploadError::Stalled))
+            };
+        };
+        self.stall = None;
+        let data = frame.transpose().map_err(|_| UploadError::Broken)?.and_then(|it| it.into_data().ok());
+        // hyper reports some HTTP/2 resets as the end of the body, and the task would accept the truncated body.
+        if data.is_none() && self.is_http2 && !body.is_end_stream() {
+            return Poll::Ready(Err(UploadError::Broken));
+        }
+        if data.is_none() || body.is_end_stream() {
+            self.body = None;
+        }
+        let bytes = data.as_deref().unwrap_or_default();
+        self.received += bytes.len() as u64;
+        match &mut self.copy {
+            Some(copy) if self.received <= BUFFER_MAX.into() => copy.extend_from_slice(bytes),
+            copy => *copy = None,
+        }
+        Poll::Ready(if self.received > self.limit { Err(UploadError::TooLarge) } else { Ok(data) })
+    }
+}
+
+impl Drop for Source {
+    fn drop(&mut self) {
+        let is_sending = !self.expects_continue || self.received > 0;
+        if let Some(mut body) = self.body.take().filter(|_| is_sending && !self.is_http2) {
+            tokio::spawn(async move {
+                timeout(LINGER, async { while let Some(Ok(_)) = body.frame().await {} }).await
+            });
+        }
+    }
+}
+
+/// The body of one attempt.
+pub(super) struct UploadBody {
+    source: Option<Arc<Mutex<Source>>>,
+    attempt: u8,
+    sent: u64,
+}
+
+impl Body for UploadBody {
+    type Data = Bytes;
+    type Error = UploadError;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, UploadError>>> {
+        let this = self.get_mut();
+        let Some(mut source) = this.source.as_deref().map(lock) else { return Poll::Ready(None) };
+        let data = if source.attempt != this.attempt {
+            Err(UploadError::Broken)
+        } else if this.sent < source.received {
+            source.copy.as_deref().map(|copy| Some(Bytes::copy_from_slice(copy))).ok_or(UploadError::Broken)
+        } else {
+            ready!(source.poll_data(context)).inspect_err(|error| source.error = Some(*error))
+        };
+        this.sent = source.received;
+        Poll::Ready(data.map(|data| data.map(Frame::data)).transpose())
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.source.as_deref().map(lock).is_none_or(|it| it.body.is_none() && it.received == self.sent)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let length = self.source.as_deref().map_or(Some(0), |source| lock(source).length);
+        length.map_or_else(SizeHint::new, |length| SizeHint::with_exact(length.saturating_sub(self.sent)))
+    }
+}

@@ -1,0 +1,230 @@
+//! Shares the gateway's capacity among its clients.
+//!
+//! A client may open any number of connections while there is capacity, because one address can stand for many users.
+//! When the gateway is full, the clients that hold the most lose connections.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use mesh_helper::server::Drain;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use crate::lock;
+
+/// Maximum number of connections plus requests in flight.
+const LOAD_MAX: usize = 60_000;
+/// Maximum size of the live heap, in bytes. The process is limited to 1 GiB, which leaves space for fragmentation.
+const HEAP_MAX: usize = 384 << 20;
+/// The load below which full buffers cannot exceed [`HEAP_MAX`], so that the heap need not be measured.
+const SAFE_LOAD: usize = 256;
+/// Maximum number of requests that one client has in flight or has recently cancelled.
+const REQUESTS_MAX: usize = 4096;
+/// Number of a client's cancelled requests that are forgotten each second. A task may still work on such a request.
+const CANCELLATIONS_PER_SECOND: usize = 100;
+/// Maximum time from a new connection to the end of its first request's headers.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time that a connection waits for the client to send a request or to read a response.
+const IDLE_TIMEOUT: Duration = Duration::from_mins(3);
+/// Maximum number of limited clients in one report.
+const LIMITED_MAX: usize = 8;
+
+#[derive(Default)]
+pub struct Clients {
+    /// The open connections, by their address in memory.
+    connections: Mutex<HashMap<usize, Arc<Activity>>>,
+    owners: Mutex<HashMap<IpAddr, Arc<Owner>>>,
+    load: AtomicUsize,
+    limited: Mutex<BTreeSet<IpAddr>>,
+}
+
+/// An IPv4 address or an IPv6 /64 prefix.
+#[derive(Default)]
+pub struct Owner {
+    requests: AtomicUsize,
+    cancelled: AtomicUsize,
+    /// The lock that lets the owner wait for only one password check at a time.
+    pub password_check: Arc<tokio::sync::Mutex<()>>,
+}
+
+struct Activity {
+    closed: CancellationToken,
+    state: Mutex<State>,
+}
+
+#[derive(Clone, Copy)]
+struct State {
+    peer: IpAddr,
+    requests: usize,
+    /// Number of requests that are not waiting for the client to read.
+    working: usize,
+    /// The time at which the connection is idle, unless a request is working.
+    deadline: Instant,
+}
+
+fn owner_of(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V4(_) => address,
+        IpAddr::V6(address) => Ipv6Addr::from(address.to_bits() & (u128::MAX << 64)).into(),
+    }
+}
+
+impl Clients {
+    pub fn admit(self: &Arc<Self>, peer: IpAddr, drain: Drain) -> Arc<ConnectionPermit> {
+        let state = State { peer, requests: 0, working: 0, deadline: Instant::now() + FIRST_REQUEST_TIMEOUT };
+        let activity = Arc::new(Activity { closed: CancellationToken::new(), state: state.into() });
+        lock(&self.connections).insert(Arc::as_ptr(&activity).addr(), Arc::clone(&activity));
+        self.load.fetch_add(1, Relaxed);
+        Arc::new(ConnectionPermit { clients: Arc::clone(self), activity, drain })
+    }
+
+    pub fn enforce_capacity(&self) {
+        let load = self.load.load(Relaxed);
+        if load > LOAD_MAX || (load > SAFE_LOAD && heap_size() > HEAP_MAX) {
+            self.shed();
+        }
+    }
+
+    /// Closes an eighth of the load. Each client's oldest idle connections go first.
+    pub fn shed(&self) {
+        let mut all: Vec<_> =
+            lock(&self.connections).values().map(|it| (0, *lock(&it.state), Arc::clone(it))).collect();
+        all.sort_unstable_by_key(|(_, state, _)| (state.working > 0, state.deadline));
+        let mut held = HashMap::<_, usize>::new();
+        for (rank, state, _) in all.iter_mut().rev() {
+            let held = held.entry(owner_of(state.peer)).or_default();
+            *held += 1 + state.requests;
+            *rank = *held;
+        }
+        all.sort_by_key(|(rank, ..)| std::cmp::Reverse(*rank));
+        let mut excess = held.values().sum::<usize>() / 8;
+        for (_, state, activity) in all {
+            if excess == 0 {
+                break;
+            }
+            excess = excess.saturating_sub(1 + state.requests);
+            activity.closed.cancel();
+            self.record_limit(state.peer);
+        }
+    }
+
+    /// Forgets old cancellations and inactive owners. Call this once per second.
+    pub fn age(&self) {
+        lock(&self.owners).retain(|_, owner| {
+            let forgotten = owner.cancelled.load(Relaxed).min(CANCELLATIONS_PER_SECOND);
+            owner.cancelled.fetch_sub(forgotten, Relaxed) > forgotten || Arc::strong_count(owner) > 1
+        });
+    }
+
+    pub fn record_limit(&self, client: IpAddr) {
+        let mut limited = lock(&self.limited);
+        if limited.len() < LIMITED_MAX {
+            limited.insert(owner_of(client));
+        }
+    }
+
+    pub fn take_limited(&self) -> Vec<IpAddr> {
+        std::mem::take(&mut *lock(&self.limited)).into_iter().collect()
+    }
+}
+
+/// Returns the number of allocated bytes (mallinfo2(3)).
+#[expect(unsafe_code, reason = "a confined process cannot read /proc, and the resident size rarely shrinks")]
+fn heap_size() -> usize {
+    // SAFETY: `mallinfo2` has no arguments, and locks each arena that it reads.
+    let info = unsafe { nix::libc::mallinfo2() };
+    info.uordblks + info.hblkhd
+}
+
+/// An open connection's share of the capacity.
+pub struct ConnectionPermit {
+    clients: Arc<Clients>,
+    activity: Arc<Activity>,
+    pub drain: Drain,
+}
+
+impl ConnectionPermit {
+    pub fn peer(&self) -> IpAddr {
+        lock(&self.activity.state).peer
+    }
+
+    /// Attributes the connection to the client that a PROXY protocol header names.
+    pub fn set_peer(&self, peer: IpAddr) {
+        lock(&self.activity.state).peer = peer;
+    }
+
+    /// Runs `work` until the connection is closed in favour of other clients.
+    pub async fn until_shed(&self, work: impl Future) {
+        self.activity.closed.run_until_cancelled(work).await;
+    }
+
+    /// Waits until the client has been inactive for too long.
+    pub async fn idle(&self) {
+        loop {
+            let (State { working, deadline, .. }, now) = (*lock(&self.activity.state), Instant::now());
+            if working == 0 && deadline <= now {
+                return;
+            }
+            sleep_until(if working == 0 { deadline } else { now + IDLE_TIMEOUT }).await;
+        }
+    }
+
+    /// Starts a request, or returns `None` if `client` has too many. A flood of cancellations also ends the connection.
+    pub fn request(self: &Arc<Self>, client: IpAddr) -> Option<RequestPermit> {
+        let owner = Arc::clone(lock(&self.clients.owners).entry(owner_of(client)).or_default());
+        let cancelled = owner.cancelled.load(Relaxed);
+        if owner.requests.load(Relaxed) + cancelled >= REQUESTS_MAX {
+            self.clients.record_limit(client);
+            if cancelled > REQUESTS_MAX / 2 && client == self.peer() {
+                self.activity.closed.cancel();
+            }
+            return None;
+        }
+        owner.requests.fetch_add(1, Relaxed);
+        self.clients.load.fetch_add(1, Relaxed);
+        lock(&self.activity.state).requests += 1;
+        let mut permit =
+            RequestPermit { connection: Arc::clone(self), owner, is_working: false, is_answered: false };
+        permit.set_working(true);
+        Some(permit)
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        lock(&self.clients.connections).remove(&Arc::as_ptr(&self.activity).addr());
+        self.clients.load.fetch_sub(1, Relaxed);
+    }
+}
+
+/// A request's share of the capacity.
+pub struct RequestPermit {
+    pub connection: Arc<ConnectionPermit>,
+    pub owner: Arc<Owner>,
+    /// Whether the request has a response. Dropping the permit earlier counts as a cancellation.
+    pub is_answered: bool,
+    is_working: bool,
+}
+
+impl RequestPermit {
+    /// Records progress. A request is working while it waits for the task, and not while it waits for the client.
+    pub fn set_working(&mut self, is_working: bool) {
+        let mut state = lock(&self.connection.activity.state);
+        state.working = state.working + usize::from(is_working) - usize::from(self.is_working);
+        state.deadline = Instant::now() + IDLE_TIMEOUT;
+        self.is_working = is_working;
+    }
+}
+
+impl Drop for RequestPermit {
+    fn drop(&mut self) {
+        self.set_working(false);
+        lock(&self.connection.activity.state).requests -= 1;
+        self.connection.clients.load.fetch_sub(1, Relaxed);
+        self.owner.requests.fetch_sub(1, Relaxed);
+        self.owner.cancelled.fetch_add((!self.is_answered).into(), Relaxed);
+    }
+}

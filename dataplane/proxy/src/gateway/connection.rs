@@ -1,0 +1,200 @@
+//! Serves one client connection: the PROXY protocol, TLS and HTTP.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::Version;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use mesh_route::{BackendProtocol, policy_admits};
+use ppp::{HeaderResult, v1, v2};
+use rustls::ServerConfig;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::StartHandshake;
+use tokio_rustls::server::TlsStream;
+
+use super::clients::ConnectionPermit;
+use super::meter::RouteName;
+use super::request::Connection;
+use super::response::tunnel;
+use super::{Gateway, tls};
+use crate::forward::{self, Attempt, BUFFER_MAX, STREAM_WINDOW, STREAMS_MAX, Target, Upload};
+
+/// Time for which a replaced gateway keeps an idle HTTP/1 connection open. Closing it could cross a request, so an
+/// active client instead gets `Connection: close` with its next response.
+const HTTP1_DRAIN_DELAY: Duration = Duration::from_secs(5);
+/// Time that an idle client gets to acknowledge the end of its connection.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Lengths of the shortest and the longest header in version 1 of the PROXY protocol, in bytes.
+const PROXY_V1_LENGTH: (usize, usize) = (15, 107);
+
+enum Stream {
+    Plain(TcpStream),
+    Tls(Box<TlsStream<TcpStream>>),
+    /// A TLS connection to an unknown host, with the bytes that were read from it.
+    Fallback(TcpStream, Vec<u8>),
+}
+
+pub async fn serve(
+    gateway: Arc<Gateway>,
+    stream: TcpStream,
+    permit: Arc<ConnectionPermit>,
+    tls: Option<Arc<ServerConfig>>,
+) {
+    let work = async {
+        // Each stage is boxed, so that a connection holds only the memory of its current stage.
+        let stream = tokio::select! {
+            stream = Box::pin(open(&gateway, stream, &permit, tls)) => stream.ok()?,
+            () = permit.idle() => return None,
+        };
+        let connection =
+            |is_tls| Connection { gateway: Arc::clone(&gateway), permit: Arc::clone(&permit), is_tls };
+        match stream {
+            Stream::Plain(stream) => Box::pin(serve_http(stream, connection(false).into())).await,
+            Stream::Tls(stream) => Box::pin(serve_http(stream, connection(true).into())).await,
+            Stream::Fallback(stream, hello) => Box::pin(pass_on(&gateway, stream, hello, &permit)).await?,
+        }
+        Some(())
+    };
+    permit.until_shed(work).await;
+}
+
+async fn open(
+    gateway: &Gateway,
+    mut stream: TcpStream,
+    permit: &ConnectionPermit,
+    tls: Option<Arc<ServerConfig>>,
+) -> io::Result<Stream> {
+    stream.set_nodelay(true)?;
+    let routes = gateway.routes.load_full();
+    if routes.settings.proxy_protocol
+        && routes.settings.trusts(permit.peer())
+        && let Some(client) = read_proxy_header(&mut stream).await?
+    {
+        permit.set_peer(client.to_canonical());
+    }
+    let Some(config) = tls else { return Ok(Stream::Plain(stream)) };
+    let (accepted, hello) = tls::read_hello(&mut stream).await?;
+    let name = accepted.client_hello().server_name().and_then(|name| name.parse().ok());
+    let has_fallback = routes.fallback.as_ref().is_some_and(|(_, ports)| ports.https.is_some());
+    if has_fallback && !name.as_ref().is_some_and(|name| routes.has_https_route(name)) {
+        return Ok(Stream::Fallback(stream, hello));
+    }
+    let stream = StartHandshake::from_parts(accepted, stream).into_stream(config).await?;
+    Ok(Stream::Tls(stream.into()))
+}
+
+/// Reads a header of the [PROXY protocol](https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt), and nothing after
+/// it. Returns `None` for the proxy's own connections, such as health checks.
+async fn read_proxy_header(stream: &mut TcpStream) -> io::Result<Option<IpAddr>> {
+    let mut bytes = vec![0; PROXY_V1_LENGTH.0];
+    stream.read_exact(&mut bytes).await?;
+    if bytes.starts_with(v2::PROTOCOL_PREFIX) {
+        bytes.push(stream.read_u8().await?);
+        let length = u16::from_be_bytes([bytes[14], bytes[15]]);
+        stream.take(length.into()).read_to_end(&mut bytes).await?;
+    }
+    while bytes.starts_with(b"PROXY") && !bytes.ends_with(b"\n") && bytes.len() < PROXY_V1_LENGTH.1 {
+        bytes.push(stream.read_u8().await?);
+    }
+    match HeaderResult::parse(&bytes) {
+        HeaderResult::V1(Ok(header)) => Ok(match header.addresses {
+            v1::Addresses::Tcp4(it) => Some(it.source_address.into()),
+            v1::Addresses::Tcp6(it) => Some(it.source_address.into()),
+            v1::Addresses::Unknown => None,
+        }),
+        HeaderResult::V2(Ok(header)) => Ok(match (header.command, header.addresses) {
+            (v2::Command::Proxy, v2::Addresses::IPv4(it)) => Some(it.source_address.into()),
+            (v2::Command::Proxy, v2::Addresses::IPv6(it)) => Some(it.source_address.into()),
+            _ => None,
+        }),
+        _ => Err(ErrorKind::InvalidData.into()),
+    }
+}
+
+async fn serve_http(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    connection: Arc<Connection>,
+) {
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder.http1().header_read_timeout(None).title_case_headers(true).max_buf_size(BUFFER_MAX as usize);
+    builder
+        .http2()
+        .max_concurrent_streams(STREAMS_MAX)
+        // A browser that leaves a page can reset all of its streams at once.
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        .max_header_list_size(BUFFER_MAX)
+        .max_send_buf_size(BUFFER_MAX as usize)
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(4 * STREAM_WINDOW);
+    let (permit, is_http2) = (&connection.permit, Notify::new());
+    let service = service_fn(|request| {
+        if request.version() == Version::HTTP_2 {
+            is_http2.notify_one();
+        }
+        let connection = Arc::clone(&connection);
+        Box::pin(async move { Ok::<_, Infallible>(connection.respond(request).await) })
+    });
+    let mut serving = std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+    let replaced = async {
+        permit.drain.until_stopped(pending::<()>()).await;
+        let _is_http1 = timeout(HTTP1_DRAIN_DELAY, is_http2.notified()).await;
+    };
+    tokio::select! {
+        biased;
+        _ = &mut serving => return,
+        () = permit.idle() => {}
+        () = replaced => {}
+    }
+    serving.as_mut().graceful_shutdown();
+    tokio::select! {
+        _ = serving => {}
+        () = async { sleep(CLOSE_TIMEOUT).await; permit.idle().await } => {}
+    }
+}
+
+/// Relays a TLS connection to the fallback service, which has its own certificates.
+async fn pass_on(
+    gateway: &Gateway,
+    stream: TcpStream,
+    mut start: Vec<u8>,
+    permit: &Arc<ConnectionPermit>,
+) -> Option<()> {
+    let (service, fallback) = gateway.routes.load().fallback.clone()?;
+    let (client, port) = (permit.peer(), fallback.https?);
+    let mut permit = permit.request(client)?;
+    permit.is_answered = true;
+    let mut record =
+        gateway.meter.start(RouteName::of_fallback(&service.name, port), client, Upload::default());
+    if !policy_admits(service.policy(), client, port) {
+        record.conclude(|counts| counts.denied += 1);
+        return None;
+    }
+    let target = Target { port, protocol: BackendProtocol::Https, client, sticky: None };
+    let Some((mut backend, task)) = forward::connect(&service.balancer, target).await else {
+        record.conclude(|counts| counts.refused += 1);
+        return None;
+    };
+    record.observe(&Attempt::Started(&task));
+    record.conclude(|counts| counts.opened += 1);
+    if fallback.proxy_protocol {
+        let (source, mut own) =
+            (SocketAddr::new(client, stream.peer_addr().ok()?.port()), stream.local_addr().ok()?);
+        // Both addresses must have the same family.
+        own.set_ip(
+            Some(own.ip().to_canonical()).filter(|it| it.is_ipv4() == client.is_ipv4()).unwrap_or(client),
+        );
+        start.splice(..0, v1::Addresses::from((source, own)).to_string().into_bytes());
+    }
+    backend.write_all(&start).await.ok()?;
+    task.while_present(tunnel(stream, backend, &mut record)).await;
+    Some(())
+}

@@ -1,0 +1,216 @@
+//! The gateway's table, parsed and indexed for requests.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use hyper::header::{HeaderName, HeaderValue};
+use hyper::http::uri::PathAndQuery;
+use imbl::OrdMap;
+use mesh_policy::RuleList;
+use mesh_route::{AmbiguousPath, BackendProtocol, Fallback, ForwardAuth, Host, RequestPath, Route, Scheme};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+
+use super::auth::Passwords;
+use super::meter::RouteName;
+use super::protocol::{self, Certificate, Settings, Status, Update};
+use crate::forward::{Balancer, Method};
+
+/// The headers in which authentication services commonly name the user.
+const IDENTITY_HEADERS: [&str; 4] = ["remote-user", "remote-groups", "remote-name", "remote-email"];
+
+#[derive(Clone, Default)]
+pub struct Routes {
+    pub settings: Settings,
+    pub services: OrdMap<String, Arc<Service>>,
+    pub fallback: Option<(Arc<Service>, Fallback)>,
+    hosts: OrdMap<Host, Vec<Arc<Entry>>>,
+    certificates: OrdMap<Host, Arc<CertifiedKey>>,
+    certificate_errors: BTreeMap<Host, String>,
+}
+
+pub struct Service {
+    pub name: String,
+    pub balancer: Arc<Balancer>,
+    /// The headers that only an authentication service may set. A task cannot tell which route a request took, so they
+    /// are removed on all routes.
+    pub identity_headers: Vec<String>,
+    /// The table's entry, without its backends.
+    source: protocol::Service,
+}
+
+impl Service {
+    /// Returns the rules of `mesh.clients`.
+    pub fn policy(&self) -> Option<&RuleList> {
+        self.source.clients.as_ref()
+    }
+}
+
+/// A route with its parsed options.
+pub struct Entry {
+    pub service: Arc<Service>,
+    pub route: Route,
+    pub name: Arc<RouteName>,
+    pub parsed: Parsed,
+}
+
+#[derive(Default)]
+pub struct Parsed {
+    pub passwords: Option<Passwords>,
+    pub request_headers: Vec<(HeaderName, HeaderValue)>,
+    pub response_headers: Vec<(HeaderName, HeaderValue)>,
+}
+
+impl Parsed {
+    /// Fails with the reason for disabling the route.
+    fn new(route: &Route, service: &protocol::Service) -> Result<Self, String> {
+        let header = |(name, value): &(String, String)| {
+            name.parse().ok().zip(value.parse().ok()).ok_or_else(|| format!("the header {name:?} is invalid"))
+        };
+        let passwords = |name: &String| {
+            let secret =
+                service.secrets.get(name).ok_or_else(|| format!("secret {name} is not available"))?;
+            secret.0.parse().map(Passwords::new).map_err(|error| format!("secret {name}: {error}"))
+        };
+        let options = &route.options;
+        if options.forward_auth.as_ref().is_some_and(|it| it.path.parse::<PathAndQuery>().is_err()) {
+            return Err("the path of the authentication service is invalid".to_owned());
+        }
+        Ok(Self {
+            passwords: options.basic_auth.as_ref().map(passwords).transpose()?,
+            request_headers: options.request_headers.iter().map(header).collect::<Result<_, _>>()?,
+            response_headers: options.response_headers.iter().map(header).collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+impl Routes {
+    /// Returns a copy with `update` applied. The balancers are shared with the copy, so they change at once.
+    pub fn updated(&self, mut update: Update) -> Self {
+        let mut new = Self { settings: update.settings, ..self.clone() };
+        if update.is_complete {
+            for name in self.services.keys() {
+                update.services.entry(name.clone()).or_default();
+            }
+            for host in self.certificates.keys().chain(self.certificate_errors.keys()) {
+                update.certificates.entry(host.clone()).or_default();
+            }
+        }
+        for (name, service) in update.services {
+            new.set_service(name, service.unwrap_or_default());
+        }
+        for (host, certificate) in update.certificates {
+            new.certificate_errors.remove(&host);
+            match certificate.as_ref().map(certified_key) {
+                Some(Ok(key)) => drop(new.certificates.insert(host, key.into())),
+                Some(Err(error)) => drop(new.certificate_errors.insert(host, error)),
+                None => drop(new.certificates.remove(&host)),
+            }
+        }
+        new
+    }
+
+    fn set_service(&mut self, name: String, mut source: protocol::Service) {
+        let old = self.services.get(&name).cloned();
+        let balancer = old.as_ref().map(|old| Arc::clone(&old.balancer)).unwrap_or_default();
+        let method = match (source.affinity, source.least_requests) {
+            (true, _) => Method::Affinity,
+            (_, true) => Method::LeastRequests,
+            _ => Method::RoundRobin,
+        };
+        balancer.update(&std::mem::take(&mut source.backends), method);
+        match old {
+            Some(old) if old.source == source => return,
+            Some(old) => self.remove(&old),
+            None => {}
+        }
+        if source.routing.is_empty() {
+            return;
+        }
+        let checks = source.routing.routes.iter().filter_map(|route| route.options.forward_auth.as_ref());
+        let mut identity_headers: Vec<_> = checks
+            .flat_map(|it| it.headers.iter().cloned().chain(IDENTITY_HEADERS.map(String::from)))
+            .collect();
+        identity_headers.sort();
+        identity_headers.dedup();
+        let service = Arc::new(Service { name: name.clone(), balancer, identity_headers, source });
+        for mut route in service.source.routing.routes.iter().cloned() {
+            let parsed = Parsed::new(&route, &service.source).unwrap_or_else(|reason| {
+                route.disabled.get_or_insert(reason);
+                Parsed::default()
+            });
+            let name = RouteName { service: name.clone(), route: route.to_string(), port: route.port }.into();
+            let entries = self.hosts.entry(route.host.clone()).or_default();
+            entries.push(Entry { service: Arc::clone(&service), route, name, parsed }.into());
+        }
+        if let Some(fallback) = service.source.routing.fallback {
+            self.fallback = Some((Arc::clone(&service), fallback));
+        }
+        self.services.insert(name, service);
+    }
+
+    fn remove(&mut self, service: &Service) {
+        self.services.remove(&service.name);
+        self.fallback.take_if(|(owner, _)| owner.name == service.name);
+        for Route { host, .. } in &service.source.routing.routes {
+            let mut entries = self.hosts.remove(host).unwrap_or_default();
+            entries.retain(|entry| entry.service.name != service.name);
+            if !entries.is_empty() {
+                self.hosts.insert(host.clone(), entries);
+            }
+        }
+    }
+
+    pub fn status(&self) -> Status {
+        let disabled = self.hosts.values().flatten().filter_map(|entry| {
+            let unreachable = entry.route.options.forward_auth.as_ref().filter(|it| self.authenticator(it).is_none());
+            let unreachable = unreachable.map(|ForwardAuth { service, port, .. }| {
+                format!("the authentication service {service} has no route to port {port}; add a route to that service")
+            });
+            entry.route.disabled.clone().or(unreachable).map(|reason| (entry.name.route.clone(), reason))
+        });
+        Status { routes: disabled.collect(), certificates: self.certificate_errors.clone() }
+    }
+
+    /// Returns the tasks and the protocol of an authentication service, if the gateway may connect to it.
+    pub fn authenticator(&self, check: &ForwardAuth) -> Option<(Arc<Balancer>, BackendProtocol)> {
+        let service = self.services.get(&check.service)?;
+        let route = service.source.routing.routes.iter().find(|route| route.port == check.port)?;
+        Some((Arc::clone(&service.balancer), route.options.backend))
+    }
+
+    fn entries(&self, host: &Host) -> impl Iterator<Item = &Arc<Entry>> + Clone {
+        [self.hosts.get(host), host.wildcard().and_then(|it| self.hosts.get(&it))]
+            .into_iter()
+            .flatten()
+            .flatten()
+    }
+
+    pub fn has_route(&self, host: &Host) -> bool {
+        self.entries(host).next().is_some()
+    }
+
+    pub fn has_https_route(&self, host: &Host) -> bool {
+        self.entries(host).any(|entry| entry.route.scheme != Scheme::Http)
+    }
+
+    pub fn select(&self, host: &Host, path: &RequestPath) -> Result<Option<Arc<Entry>>, AmbiguousPath> {
+        Ok(mesh_route::select(self.entries(host), path, |entry| (&entry.service.name, &entry.route))?
+            .cloned())
+    }
+
+    pub fn certificate(&self, host: &Host) -> Option<Arc<CertifiedKey>> {
+        self.certificates.get(host).or_else(|| self.certificates.get(&host.wildcard()?)).cloned()
+    }
+}
+
+/// Parses a certificate. The error omits the parser's message, which can quote the key.
+fn certified_key(Certificate { chain, key }: &Certificate) -> Result<CertifiedKey, String> {
+    let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<_, _>>();
+    let chain = chain.map_err(|_| "the certificate is not valid PEM")?;
+    let key =
+        PrivateKeyDer::from_pem_slice(key.0.as_bytes()).map_err(|_| "the private key is not valid PEM")?;
+    CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider())
+        .map_err(|error| error.to_string())
+}
