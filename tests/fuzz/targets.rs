@@ -5,6 +5,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a fuzz target reports a failure")]
 
+mod route;
+
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::LazyLock;
@@ -35,13 +37,14 @@ use prost::Message;
 pub type Target = fn(&[u8]) -> bool;
 
 /// The targets, each with the name of its corpus directory.
-pub const TARGETS: [(&str, Target); 10] = [
+pub const TARGETS: [(&str, Target); 11] = [
     ("api", api),
     ("backup", backup),
     ("compose", compose),
     ("dns", dns),
     ("image", image),
     ("raft", raft),
+    ("route", route::route),
     ("rpc", rpc),
     ("token", token),
     ("tunnel", tunnel),

@@ -1,8 +1,8 @@
 //! Proxies HTTP requests to tasks.
 //!
 //! [`forward`] balances, pools and retries, and knows nothing about routes or certificates. [`gateway`] accepts clients
-//! from outside the cluster and applies the routes. hyper and rustls do all parsing. `docs/project/gateway.md` describes
-//! the design.
+//! from outside the cluster and applies the routes. hyper and rustls do all parsing. `docs/concepts/gateway.md` describes
+//! the behaviour.
 
 pub mod forward;
 pub mod gateway;

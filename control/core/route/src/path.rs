@@ -10,6 +10,8 @@ use percent_encoding::percent_decode_str;
 
 use crate::SyntaxError;
 
+const SEPARATORS: [char; 2] = ['/', '\\'];
+
 /// A request path that a server could read as a path of another route. The gateway responds with status 400.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the path is malformed, or a server could read it as the path of another route")]
@@ -34,13 +36,19 @@ impl Prefix {
     /// Returns whether any server could read `path` as being under this prefix.
     pub(crate) fn may_match(&self, path: &str) -> bool {
         let decoded = percent_decode_str(path).decode_utf8_lossy();
-        // A parameter ends at an encoded slash only if the server decodes the path first.
-        let bare: Vec<_> = path.split('/').filter_map(|segment| segment.split(';').next()).collect();
-        [decoded, percent_decode_str(&bare.join("/")).decode_utf8_lossy()].iter().any(|path| {
-            let mut segments = lenient_segments(path);
-            lenient_segments(&self.0)
-                .all(|own| segments.next().is_some_and(|it| it.eq_ignore_ascii_case(own)))
-        })
+        let (mut expected, mut in_parameter) = (self.0.split('/').skip(1).peekable(), false);
+        for segment in decoded.split(SEPARATORS) {
+            let name = lenient_name(segment);
+            // Servers disagree on which separator ends a parameter, so any later segment could be part of it.
+            if expected.next_if(|it| it.eq_ignore_ascii_case(name)).is_none()
+                && !name.is_empty()
+                && !in_parameter
+            {
+                break;
+            }
+            in_parameter |= segment.contains(';');
+        }
+        expected.next().is_none()
     }
 }
 
@@ -90,7 +98,7 @@ impl FromStr for RequestPath {
             path.push('/');
         }
         let decoded = percent_decode_str(&path).decode_utf8_lossy();
-        if lenient_segments(&decoded).any(|it| matches!(it, "." | "..")) {
+        if decoded.split(SEPARATORS).map(lenient_name).any(|it| matches!(it, "." | "..")) {
             Err(AmbiguousPath)
         } else {
             Ok(Self(path))
@@ -117,7 +125,6 @@ fn decode_unreserved(mut text: &str, output: &mut String) -> Option<()> {
     Some(())
 }
 
-fn lenient_segments(decoded: &str) -> impl Iterator<Item = &str> {
-    let names = decoded.split(['/', '\\']).filter_map(|segment| segment.split([';', '\0', '?', '#']).next());
-    names.map(str::trim).filter(|name| !name.is_empty())
+fn lenient_name(segment: &str) -> &str {
+    segment.split([';', '\0', '?', '#']).next().unwrap_or_default().trim()
 }

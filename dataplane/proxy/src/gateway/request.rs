@@ -48,7 +48,10 @@ impl Connection {
         };
         let in_flight = InFlight { permit, record: None, lease: None };
         let mut exchange = Exchange { connection: self, head, upload, origin, in_flight };
-        let mut response = exchange.route().await.unwrap_or_else(Response::from);
+        let response = exchange.route().await;
+        // A proxy in front may disagree on where such a request ends.
+        let is_malformed = matches!(response, Err(Refusal::Unsupported | Refusal::Host));
+        let mut response = response.unwrap_or_else(Response::from);
 
         let mut in_flight = exchange.in_flight;
         in_flight.permit.is_answered = true;
@@ -59,7 +62,7 @@ impl Connection {
             tokio::spawn(in_flight.switch_protocols(client, hyper::upgrade::on(&mut response)));
             return response.map(|body| Download(body, None));
         }
-        if is_http1 && self.gateway.is_draining.load(Ordering::Relaxed) {
+        if is_http1 && (is_malformed || self.gateway.is_draining.load(Ordering::Relaxed)) {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         if is_head && !is_http1 {
