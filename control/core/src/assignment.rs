@@ -16,6 +16,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use ipnet::IpNet;
 use mesh_policy::Policy;
+use mesh_route::Host;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +27,7 @@ use crate::balancing::{Balancing, Canary};
 use crate::content::{ContentView, Data};
 use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
 use crate::label::DEFAULT_WEIGHT;
-use crate::object::{EndpointId, GATEWAY_NETWORK, Task, Vni};
+use crate::object::{CertificateView, EndpointId, GATEWAY_NETWORK, Task, Vni};
 use crate::port::{Port, Protocol, PublishMode};
 use crate::spec::Role;
 
@@ -100,6 +101,12 @@ pub struct AssignmentSet {
     /// The gateway's settings, if this node runs the gateway.
     #[cbor(n(13), tag(60003))]
     pub gateway: Option<GatewayView>,
+    /// The certificates of the HTTPS routes. Only gateway nodes receive them.
+    #[cbor(n(14), tag(60003), with = "mesh_encoding::foreign", skip_if = "OrdMap::is_empty")]
+    pub certificates: OrdMap<Host, CertificateView>,
+    /// The key authorization of each pending HTTP-01 challenge, by token. Only gateway nodes receive them.
+    #[cbor(n(15), tag(60003), with = "mesh_encoding::foreign", skip_if = "OrdMap::is_empty")]
+    pub challenges: OrdMap<String, String>,
 }
 
 /// The names of all networks in the cluster, and hashes of the names of all services.
@@ -417,6 +424,10 @@ pub struct AssignmentChanges {
     /// The new gateway settings, if they changed. Without the tuple, both kinds of `None` would have one encoding.
     #[cbor(n(14), tag(60003))]
     pub gateway: Option<(Option<GatewayView>,)>,
+    #[cbor(n(15), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub certificates: BTreeMap<Host, Option<CertificateView>>,
+    #[cbor(n(16), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub challenges: BTreeMap<String, Option<String>>,
 }
 
 /// The error returned when an incremental update does not start at the agent's current version.
@@ -460,13 +471,18 @@ impl AssignmentSet {
         self.services.get(&service).is_some_and(|it| it.canary == Some(Canary { spec_version, percent: 0 }))
     }
 
-    /// Returns a copy of these assignments without secrets and configs. The copy is safe to write to disk.
+    /// Returns a copy of these assignments without secrets, configs and certificates. It is safe to write to disk.
     ///
     /// Removing a secret or config changes the digest of the assignments. When an agent restarts from such a copy, its
     /// digest differs from the leader's. The leader then sends the secrets and configs again.
     #[must_use]
     pub fn without_contents(&self) -> Self {
-        Self { secrets: BTreeMap::new(), configs: BTreeMap::new(), ..self.clone() }
+        Self {
+            secrets: BTreeMap::new(),
+            configs: BTreeMap::new(),
+            certificates: OrdMap::new(),
+            ..self.clone()
+        }
     }
 
     /// Applies `update` to this set. `version` holds the set's current version, initially 0, and is set to the new
@@ -533,5 +549,7 @@ impl AssignmentSet {
         merge_shared(&mut self.endpoints, changes.endpoints);
         merge_shared(&mut self.services, changes.services);
         merge_shared(&mut self.kept_addresses, changes.kept_addresses);
+        merge_shared(&mut self.certificates, changes.certificates);
+        merge_shared(&mut self.challenges, changes.challenges);
     }
 }

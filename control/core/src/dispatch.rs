@@ -186,7 +186,11 @@ impl Dispatcher {
                 Change::Task(delta) => self.task(entry, &mut updates, delta),
                 // `queue_secrets_and_configs` sends secrets and configs along with the tasks that use them. Volume sets
                 // are not part of a node's assignments.
-                Change::Secret(_) | Change::Config(_) | Change::VolumeSet(_) | Change::Volume(_) => {}
+                Change::Secret(_)
+                | Change::Config(_)
+                | Change::Certificate(_)
+                | Change::VolumeSet(_)
+                | Change::Volume(_) => {}
             }
         }
         self.queue_names(&mut updates, changes);

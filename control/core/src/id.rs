@@ -139,6 +139,8 @@ kinds! {
     VolumeKind => VolumeId,
     /// Marker type for the store's keys of volumes, which are derived from their names.
     VolumeNameKind => VolumeKey,
+    /// Marker type for the store's keys of HTTPS certificates, which are derived from their hosts.
+    CertificateKind => CertificateKey,
     /// Marker type for the IDs of agent sessions.
     SessionKind => SessionId,
 }

@@ -423,7 +423,7 @@ impl Leader {
                 self.volume_tracker.requeue([&volume.name]);
                 self.scheduler.recheck_volumes();
             }
-            Object::Cluster(_) | Object::Secret(_) | Object::Config(_) => {}
+            Object::Cluster(_) | Object::Secret(_) | Object::Config(_) | Object::Certificate(_) => {}
         }
     }
 

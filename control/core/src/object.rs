@@ -1,5 +1,6 @@
 //! The objects in the store. Each combines a user's spec with the state that managers assign and agents report.
 
+mod certificate;
 mod local_data;
 mod network;
 mod node;
@@ -26,6 +27,9 @@ use crate::time::Timestamp;
 use crate::user::Users;
 use crate::version::ClusterVersion;
 
+pub use certificate::{
+    AcmeAccount, Cause, Certificate, CertificateView, Failure, HttpsKeys, Issued, Issuer, Order, Resolution,
+};
 pub use local_data::{AnonymousVolumes, DirectoryPin, LocalData};
 pub use network::{GATEWAY_NETWORK, Network, TaskEndpoint};
 pub use node::{ADDRESS_PROOF_VERSION, ManagerStatus, Node, NodeDescription, NodeState, NodeStatus};
@@ -136,6 +140,8 @@ pub struct Cluster {
     /// The current stage of cluster-wide encryption.
     #[cbor(n(13), tag(60003), skip_if = "mesh_encoding::is_default")]
     pub encryption: crate::encryption::Stage,
+    #[cbor(n(14), tag(60003))]
+    pub https: Option<HttpsKeys>,
 }
 
 /// A service: its spec, its allocated VIPs and ports, and the progress of operations on it.

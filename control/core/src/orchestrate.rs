@@ -102,7 +102,11 @@ impl Orchestrator {
             Change::Volume(Delta { old, new }) => {
                 old.iter().chain(new).take(1).for_each(|volume| self.volume_changed(store, &volume.name));
             }
-            Change::Cluster(_) | Change::Network(_) | Change::Secret(_) | Change::Config(_) => {}
+            Change::Cluster(_)
+            | Change::Network(_)
+            | Change::Secret(_)
+            | Change::Config(_)
+            | Change::Certificate(_) => {}
         }
     }
 

@@ -92,6 +92,7 @@ impl Scheduler {
             | Change::Service(_)
             | Change::Secret(_)
             | Change::Config(_)
+            | Change::Certificate(_)
             | Change::VolumeSet(_)
             | Change::Volume(_) => {}
         }

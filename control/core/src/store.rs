@@ -10,6 +10,7 @@
 
 mod apply;
 mod audit;
+mod certificates;
 mod content_table;
 mod format;
 mod history;
@@ -87,6 +88,7 @@ pub struct Store {
     volume_sets: OrdMap<VolumeSetId, Arc<VolumeSet>>,
     volumes: OrdMap<VolumeKey, Arc<Volume>>,
     audit: audit::AuditTrail,
+    certificates: certificates::CertificateTable,
     /// The most recently allocated address in each network. The search for the next address starts after it.
     cursors: OrdMap<NetworkId, IpAddr>,
     /// Former IP addresses of ended tasks. Until such an address is allocated again, new TCP connections to it are

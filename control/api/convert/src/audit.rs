@@ -96,6 +96,7 @@ fn subject(object: &Object) -> Option<Subject> {
         Object::Config(it) => ("config", it.id.to_string(), it.spec.name.to_string()),
         Object::VolumeSet(it) => ("volume", it.id.to_string(), it.names.first().cloned().unwrap_or_default()),
         Object::Volume(it) => ("volume", it.key().to_string(), it.name.clone()),
+        Object::Certificate(it) => ("certificate", it.key().to_string(), it.host.to_string()),
         Object::Network(_) | Object::Task(_) => return None,
     };
     Some(Subject { kind, id, name })
@@ -141,6 +142,7 @@ fn values(object: &Object) -> Value {
             json!({"Scope": it.scope.to_string(), "Generation": it.stamp.map(|stamp| stamp.generation)})
         }
         Object::Network(it) => json!({"Attachable": it.spec.attachable}),
+        Object::Certificate(it) => json!({"RenewAt": it.issued.renew_at.0}),
         Object::Task(_) => Value::Null,
     }
 }

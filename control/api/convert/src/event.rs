@@ -194,7 +194,7 @@ pub fn lost_audit_records(count: u64, before: Timestamp) -> FilterableEvent {
 /// and `at` is the timestamp to use for a removal.
 pub fn from_change(change: &Change, store: &Store, at: Timestamp) -> Option<FilterableEvent> {
     match change {
-        Change::Cluster(_) | Change::VolumeSet(_) | Change::Volume(_) => None,
+        Change::Cluster(_) | Change::VolumeSet(_) | Change::Volume(_) | Change::Certificate(_) => None,
         Change::Node(delta) => from_delta(delta, |node| node.meta, node, add_node_changes, at),
         Change::Network(delta) => {
             from_delta(&delta.client_view(), |network| network.meta, network, |_, _, _| {}, at)

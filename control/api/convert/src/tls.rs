@@ -87,6 +87,7 @@ mod tests {
             version: 1,
             next_vni: 4096,
             users: None,
+            https: None,
             encryption: mesh_core::encryption::Stage::Off,
         }
     }

@@ -68,6 +68,7 @@ impl Allocator {
             | Change::Service(_)
             | Change::Secret(_)
             | Change::Config(_)
+            | Change::Certificate(_)
             | Change::VolumeSet(_)
             | Change::Volume(_) => {}
         }

@@ -104,6 +104,12 @@ impl AssignmentSet {
         all.add(tasks.iter().map(|(id, task)| (id, AgentWork::of(task))));
         all.add(secrets.keys());
         all.add(configs.keys());
+        if !self.certificates.is_empty() {
+            all.add(self.certificates.iter().map(|(host, it)| (host, ByteArray::from(it.digest))));
+        }
+        if !self.challenges.is_empty() {
+            all.add(&self.challenges);
+        }
         // Omit `policies` if it is empty, so that the digest matches on nodes of cluster version 1, which lack this
         // table.
         if !policies.is_empty() {
@@ -130,6 +136,8 @@ impl AssignmentSet {
             endpoints: shared_table(&self.endpoints, &new.endpoints),
             services: shared_table(&self.services, &new.services),
             kept_addresses: shared_table(&self.kept_addresses, &new.kept_addresses),
+            certificates: shared_table(&self.certificates, &new.certificates),
+            challenges: shared_table(&self.challenges, &new.challenges),
             secrets: table(&self.secrets, &new.secrets, |_, _| true),
             configs: table(&self.configs, &new.configs, |_, _| true),
             policies: table(&self.policies, &new.policies, PartialEq::eq),
@@ -167,12 +175,12 @@ fn table<K: Ord + Copy, V: Clone>(
 
 /// Returns the changes that turn `old` into `new`. The maps are persistent trees that can share subtrees in memory.
 /// Shared subtrees are skipped without being compared.
-fn shared_table<K: Ord + Copy, V: PartialEq + Clone>(
+fn shared_table<K: Ord + Clone, V: PartialEq + Clone>(
     old: &OrdMap<K, V>,
     new: &OrdMap<K, V>,
 ) -> BTreeMap<K, Option<V>> {
     let keys = old.diff(new).map(|(Add(key, _) | Remove(key, _) | Update { new: (key, _), .. })| key);
-    keys.map(|key| (*key, new.get(key).cloned())).collect()
+    keys.map(|key| (key.clone(), new.get(key).cloned())).collect()
 }
 
 /// An incremental SHA-256 digest over a sequence of tables.

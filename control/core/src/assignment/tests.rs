@@ -122,6 +122,15 @@ fn sample(bits: u8) -> AssignmentSet {
         networks: [(NetworkId::from_bits(1), network(&format!("net{bits}")))].into(),
         endpoints: vec![(EndpointId(1), endpoint)].into(),
         services: vec![(ServiceId::from_bits(1), service)].into(),
+        certificates: imbl::OrdMap::unit(
+            "a.example".parse().unwrap(),
+            CertificateView {
+                chain: bits.to_string(),
+                key: crate::secret::SecretString::new("key"),
+                digest: [bits; 32],
+            },
+        ),
+        challenges: imbl::OrdMap::unit(bits.to_string(), "response".to_owned()),
         kept_addresses: vec![((NetworkId::from_bits(1), address), ServiceId::from_bits(1))].into(),
         secrets: [(SecretId::from_bits(number), content(b"key"))].into(),
         configs: [(ConfigId::from_bits(number), content(b"app"))].into(),

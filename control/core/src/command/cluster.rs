@@ -90,6 +90,7 @@ pub fn init_cluster(
         next_vni: VNI_MIN.0,
         version,
         users: None,
+        https: None,
         encryption,
     };
     let writes =

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{Change, Conflict, Delta, Expect, Key, Object, Store, Transaction, Write};
 use crate::content::Content;
-use crate::object::{Cluster, Meta, Network, Node, Service, Task, Volume, VolumeSet};
+use crate::object::{Certificate, Cluster, Meta, Network, Node, Service, Task, Volume, VolumeSet};
 use crate::spec::TaskSpec;
 use crate::time::Timestamp;
 
@@ -60,6 +60,7 @@ impl Store {
                 Change::Config(delta) => Change::Config(reverse(delta)),
                 Change::VolumeSet(delta) => Change::VolumeSet(reverse(delta)),
                 Change::Volume(delta) => Change::Volume(reverse(delta)),
+                Change::Certificate(delta) => Change::Certificate(reverse(delta)),
             });
         }
     }
@@ -100,6 +101,9 @@ impl Store {
             Key::Secret(id) => Change::Secret(Delta { old: self.secrets.get(id).cloned(), new: None }),
             Key::Config(id) => Change::Config(Delta { old: self.configs.get(id).cloned(), new: None }),
             Key::VolumeSet(id) => Change::VolumeSet(Delta { old: self.volume_set(id).cloned(), new: None }),
+            Key::Certificate(key) => {
+                Change::Certificate(Delta { old: self.certificates.all.get(&key).cloned(), new: None })
+            }
             Key::Volume(key) => Change::Volume(Delta { old: self.volumes.get(&key).cloned(), new: None }),
         };
         self.apply_change(change.clone());
@@ -147,6 +151,9 @@ impl Store {
             Object::Volume(new) => {
                 Change::Volume(delta(self.volumes.get(&new.key()), new, |it: &mut Volume| it.meta = meta))
             }
+            Object::Certificate(new) => {
+                Change::Certificate(delta(self.certificate(&new.host), new, |it| it.meta = meta))
+            }
             Object::Secret(new) => {
                 Change::Secret(delta(self.secrets.get(new.id), new, |it: &mut Content<_>| it.meta = meta))
             }
@@ -190,6 +197,10 @@ impl Store {
             Change::VolumeSet(Delta { old, new }) => {
                 self.index_volume_set(old.as_deref(), new.as_deref());
                 swap(&mut self.volume_sets, old, new, |set| set.id);
+            }
+            Change::Certificate(Delta { old, new }) => {
+                self.certificates.index(old.as_deref(), new.as_deref());
+                swap(&mut self.certificates.all, old, new, Certificate::key);
             }
             Change::Secret(Delta { old, new }) => {
                 self.secrets.index(old.as_deref(), new.as_deref());

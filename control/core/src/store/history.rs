@@ -129,6 +129,7 @@ fn change_weight(change: &Change) -> usize {
         Change::Config(delta) => size(delta),
         Change::VolumeSet(delta) => size(delta),
         Change::Volume(delta) => size(delta),
+        Change::Certificate(delta) => size(delta),
     };
     1 + bytes / CHANGE_BYTES
 }

@@ -269,6 +269,7 @@ impl Store {
             Key::Config(id) => self.configs.get(id).cloned().map(Object::Config),
             Key::VolumeSet(id) => self.volume_set(id).cloned().map(Object::VolumeSet),
             Key::Volume(key) => self.volumes.get(&key).cloned().map(Object::Volume),
+            Key::Certificate(key) => self.certificates.all.get(&key).cloned().map(Object::Certificate),
         }
     }
 }

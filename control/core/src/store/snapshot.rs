@@ -12,7 +12,7 @@ use super::kept_addresses::KeptAddress;
 use super::{AuditRecord, Change, Delta, Store};
 use crate::content::{Config, Secret};
 use crate::id::{NetworkId, ServiceId};
-use crate::object::{Cluster, Network, Node, Service, Task, Volume, VolumeSet};
+use crate::object::{Certificate, Cluster, Network, Node, Service, Task, Volume, VolumeSet};
 use crate::spec::TaskSpec;
 
 /// The body of a snapshot. Objects come before the objects that refer to them.
@@ -46,6 +46,8 @@ struct SnapshotBody {
     audit: Vec<(u64, AuditRecord)>,
     #[cbor(n(13), tag(60003), skip_if = "mesh_encoding::is_default")]
     volumes: Vec<Volume>,
+    #[cbor(n(14), tag(60003), skip_if = "mesh_encoding::is_default")]
+    certificates: Vec<Certificate>,
 }
 
 impl Store {
@@ -76,6 +78,9 @@ impl Store {
         if !self.volumes.is_empty() {
             hash_table(&mut all, &mut buffer, self.volumes().map(Arc::as_ref));
         }
+        if !self.certificates.all.is_empty() {
+            hash_table(&mut all, &mut buffer, self.certificates().map(Arc::as_ref));
+        }
         all.finalize().into()
     }
 
@@ -95,6 +100,7 @@ impl Store {
             kept: self.kept.iter().copied().collect(),
             volume_sets: self.volume_sets().cloned().collect(),
             volumes: self.volumes().map(|volume| Volume::clone(volume)).collect(),
+            certificates: self.certificates().map(|it| Certificate::clone(it)).collect(),
             audit: self.audit_after(0).map(|(sequence, record)| (sequence, record.clone())).collect(),
         })
     }
@@ -146,6 +152,9 @@ impl Store {
         }
         for set in contents.volume_sets {
             self.load_object(Change::VolumeSet(Delta { old: None, new: Some(set) }))?;
+        }
+        for certificate in contents.certificates {
+            self.apply_change(Change::Certificate(Delta { old: None, new: Some(Arc::new(certificate)) }));
         }
         self.cursors = contents.cursors.into_iter().collect();
         for address in contents.kept {

@@ -8,8 +8,10 @@ use minicbor::{Decode, Encode};
 use super::audit::AuditRecord;
 use super::format::{self, DecodeError, TRANSACTION_MAX};
 use crate::content::{Config, Secret};
-use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeKey, VolumeSetId};
-use crate::object::{Cluster, Meta, Network, Node, Service, Task, Volume, VolumeSet};
+use crate::id::{
+    CertificateKey, ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeKey, VolumeSetId,
+};
+use crate::object::{Certificate, Cluster, Meta, Network, Node, Service, Task, Volume, VolumeSet};
 use crate::time::Timestamp;
 
 /// A list of writes that are applied atomically.
@@ -86,6 +88,8 @@ pub enum Object {
     VolumeSet(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<VolumeSet>),
     #[cbor(n(8), tag(60003))]
     Volume(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Volume>),
+    #[cbor(n(9), tag(60003))]
+    Certificate(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Certificate>),
 }
 
 /// The kind and ID of a stored object.
@@ -109,6 +113,8 @@ pub enum Key {
     VolumeSet(#[n(0)] VolumeSetId),
     #[cbor(n(8), tag(60003))]
     Volume(#[n(0)] VolumeKey),
+    #[cbor(n(9), tag(60003))]
+    Certificate(#[n(0)] CertificateKey),
 }
 
 /// The effect of a write on one object.
@@ -123,6 +129,7 @@ pub enum Change {
     Config(Delta<Config>),
     VolumeSet(Delta<VolumeSet>),
     Volume(Delta<Volume>),
+    Certificate(Delta<Certificate>),
 }
 
 /// An object before and after a change.
@@ -260,6 +267,7 @@ impl Object {
             Self::Config(config) => Key::Config(config.id),
             Self::VolumeSet(set) => Key::VolumeSet(set.id),
             Self::Volume(volume) => Key::Volume(volume.key()),
+            Self::Certificate(certificate) => Key::Certificate(certificate.key()),
         }
     }
 
@@ -274,6 +282,7 @@ impl Object {
             Self::Config(config) => config.meta,
             Self::VolumeSet(set) => set.meta,
             Self::Volume(volume) => volume.meta,
+            Self::Certificate(certificate) => certificate.meta,
         }
     }
 
@@ -310,6 +319,7 @@ impl std::fmt::Display for Key {
             Self::Config(id) => write!(f, "config {id}"),
             Self::VolumeSet(id) => write!(f, "volume set {id}"),
             Self::Volume(key) => write!(f, "volume {key}"),
+            Self::Certificate(key) => write!(f, "certificate {key}"),
         }
     }
 }
@@ -323,4 +333,4 @@ macro_rules! object_from {
         }
     )*};
 }
-object_from!(Cluster, Node, Network, Service, Task, VolumeSet, Volume);
+object_from!(Cluster, Node, Network, Service, Task, VolumeSet, Volume, Certificate);

@@ -265,6 +265,7 @@ impl Watcher {
             Change::Cluster(_)
             | Change::Secret(_)
             | Change::Config(_)
+            | Change::Certificate(_)
             | Change::VolumeSet(_)
             | Change::Volume(_) => return None,
             Change::Node(delta) => {
