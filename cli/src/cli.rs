@@ -8,9 +8,9 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 
 use crate::client::{Client, ContentKind};
 use crate::commands::{
-    capture, completion, container, context, debug, dns, doctor, events, exec, flow, image, info, inspect,
-    lab, login, logs, map, network, node, policy, port_forward, secret_config, service, stack, swarm, system,
-    user, version, vip, volume,
+    capture, certificate, completion, container, context, debug, dns, doctor, events, exec, flow, image,
+    info, inspect, lab, login, logs, map, network, node, policy, port_forward, secret_config, service, stack,
+    swarm, system, user, version, vip, volume,
 };
 use crate::context::{ContextStore, DEFAULT_CONTEXT};
 use crate::endpoint::{Endpoint, tls_files_in};
@@ -103,6 +103,9 @@ enum Command {
     /// Manage swarm configs
     #[command(subcommand, mut_subcommands(|command| secret_config::describe(command, ContentKind::Config)))]
     Config(secret_config::Verb),
+    /// Manage the certificates of HTTPS routes
+    #[command(subcommand)]
+    Certificate(certificate::Verb),
     /// Manage the users who can connect with TLS
     #[command(subcommand)]
     User(user::Verb),
@@ -246,6 +249,7 @@ async fn request(command: Command, target: &Target, output: &mut Output) -> Resu
     match command {
         Command::System(system::Verb::DialStdio) => system::dial_stdio(&endpoint).await,
         Command::Version(args) => version::run(&args, &client, output).await,
+        Command::Certificate(verb) => certificate::run(verb, &client, output).await,
         Command::User(verb) => user::run(verb, &client, output).await,
         Command::Swarm(verb) => swarm::run(verb, &client, output).await,
         Command::Node(verb) => node::run(verb, &client, output).await,

@@ -1,5 +1,6 @@
 //! The `meshctl swarm` command, which has the alias `cluster`.
 
+mod acme;
 mod backup;
 mod ca;
 mod encryption;

@@ -13,6 +13,7 @@
 //!    endpoints as not `active`. The change is sent to every node in the task's networks.
 //! 4. Each agent drops inactive endpoints from its load balancer backends (`desired_network.rs` in `mesh-agent`).
 
+mod certificates;
 mod convergence;
 mod digests;
 mod gateway;
@@ -195,6 +196,7 @@ impl Dispatcher {
         }
         self.queue_names(&mut updates, changes);
         self.queue_secrets_and_configs(entry, &mut updates, changes);
+        self.queue_certificates(entry, &mut updates, changes);
         for (node, service, policy) in policies::changes(before, after, changes) {
             updates.entry(node).or_default().policies.insert(service, policy);
         }

@@ -24,6 +24,7 @@ pub mod assignment;
 pub mod balancing;
 pub mod base36;
 pub mod canary_analysis;
+pub mod certificates;
 pub mod command;
 pub mod content;
 mod dispatch;

@@ -126,6 +126,7 @@ impl ActiveNode {
         // Start the manager component and the agent's session first, so that the node sends heartbeats. The remaining
         // steps can be slow, and the leader marks a node as down if it stays silent for too long.
         let context = NodeContext {
+            acme_dns_hook: config.acme_dns_hook.clone(),
             run_dir: config.run_dir.clone(),
             state: state.clone(),
             membership_file: membership_file.clone(),

@@ -85,6 +85,8 @@ pub struct Config {
     pub image_gc: GcPolicy,
     /// Policy for the backups that this node writes while it is a manager.
     pub backups: BackupPolicy,
+    /// Absolute path of the program that publishes the TXT records of DNS-01 challenges.
+    pub acme_dns_hook: Option<PathBuf>,
     /// Maximum number of established TCP connections that the dataplane tracks. `None` derives the limit from the
     /// host's memory.
     pub max_connections: Option<u32>,
@@ -152,6 +154,7 @@ struct ConfigFile {
     backup_interval: Option<String>,
     backup_keep: Option<usize>,
     backup_dir: Option<PathBuf>,
+    acme_dns_hook: Option<PathBuf>,
     max_connections: Option<u32>,
     metrics_addr: Option<String>,
     cgroup_parent: Option<String>,
@@ -186,7 +189,9 @@ impl Config {
         let docker_volume_prefix = node.map_or_else(String::new, |node| format!("{node}-"));
         let docker_dir = docker_dir.unwrap_or_else(|| run_dir.join("docker"));
         let data_dir = absolute("data-dir", settings.data_dir.or(file.data_dir), "/var/lib/mesh")?;
+        let hook = settings.acme_dns_hook.or(file.acme_dns_hook);
         Ok(Self {
+            acme_dns_hook: hook.map(|path| absolute("acme-dns-hook", Some(path), "")).transpose()?,
             backups: backups(
                 settings.backup_dir.or(file.backup_dir).unwrap_or_else(|| data_dir.join("backups")),
                 settings.backup_interval.or(file.backup_interval).as_deref().unwrap_or("6h"),

@@ -195,7 +195,7 @@ impl Daemon {
         // cancelled.
         let daemon = self.clone();
         let done = essential::spawn("init", async move {
-            let made = async { daemon.create_cluster(prepare.await?).await }.await;
+            let made = async { Box::pin(daemon.create_cluster(prepare.await?)).await }.await;
             match made {
                 Ok(member) => {
                     let node = member.membership().now().node;

@@ -102,6 +102,8 @@ pub enum ManagerStart {
 /// The parts of a node that are needed to start and stop its manager.
 #[derive(Clone)]
 pub struct NodeContext {
+    /// The program that publishes the TXT records of DNS-01 challenges.
+    pub acme_dns_hook: Option<std::path::PathBuf>,
     /// The node's data directory.
     pub state: StateDir,
     pub run_dir: std::path::PathBuf,

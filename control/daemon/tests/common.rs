@@ -131,6 +131,7 @@ impl Cluster {
                 tls: self.tls.clone(),
                 listener,
                 has_booted: false,
+                acme_dns_hook: None,
                 api: RemoteApi::default().routes(leader_client.clone()),
                 leader_client,
                 cluster,

@@ -19,7 +19,8 @@ use super::{doc_comment, page};
 use crate::sources::Sources;
 
 const SERVER: &str = "control/api/server/src";
-const TYPES: [&str; 7] = [
+const TYPES: [&str; 8] = [
+    "control/api/types/src/certificate.rs",
     "control/api/types/src/map.rs",
     "control/api/types/src/mesh.rs",
     "control/api/types/src/mesh/path.rs",

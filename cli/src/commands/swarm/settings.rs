@@ -10,6 +10,8 @@ use crate::parse::units;
 /// Flags for cluster-wide settings.
 #[derive(Debug, Default, PartialEq, Args)]
 pub struct SettingFlags {
+    #[command(flatten)]
+    acme: Box<super::acme::AcmeFlags>,
     /// Enable manager autolocking (requiring an unlock key to start a stopped manager)
     #[arg(
         long,
@@ -99,6 +101,7 @@ impl SettingFlags {
 
     /// Updates the swarm spec with the value of each flag that the user specified.
     pub fn apply(&self, spec: &mut SwarmSpec) {
+        self.acme.apply(&mut spec.labels);
         if self.autolock.is_some() {
             spec.encryption_config.auto_lock_managers = self.autolock;
         }

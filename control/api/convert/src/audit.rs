@@ -119,6 +119,7 @@ fn values(object: &Object) -> Value {
             fields["JoinTokens"] =
                 json!({"Worker": it.worker_token.expose(), "Manager": it.manager_token.expose()});
             fields["UnlockKey"] = json!(it.unlock_key.expose());
+            fields["InternalAuthority"] = json!(it.https.as_ref().map(|keys| &keys.root));
             fields["ClusterVersion"] = json!(it.version);
             fields
         }

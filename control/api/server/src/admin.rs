@@ -1,6 +1,7 @@
 //! Handlers that administer the cluster itself: membership, keys, backups, upgrades and users.
 
 pub mod backup;
+pub mod certificates;
 pub mod requests;
 pub mod swarm;
 pub mod upgrade;

@@ -19,6 +19,7 @@ mod certificate;
 mod data_keys;
 mod error;
 pub mod files;
+pub mod https;
 mod peer_rejection;
 mod reloadable_tls;
 mod renewal;

@@ -102,7 +102,7 @@ impl UserAuthority {
     }
 }
 
-fn leaf_params(
+pub(crate) fn leaf_params(
     common_name: &str,
     names: Vec<String>,
     purpose: ExtendedKeyUsagePurpose,

@@ -21,6 +21,7 @@ pub mod authorize;
 mod canary_analyzer;
 pub mod convergence;
 pub mod forward;
+pub mod https_certificates;
 pub mod image_finder;
 pub mod leader;
 pub mod leader_finder;

@@ -1,6 +1,7 @@
 //! Starts and stops the background tokio tasks of a manager: the leader's control loops, the Raft transport and the
 //! gRPC endpoint.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,6 +38,7 @@ use crate::authorize::layer::authorize;
 use crate::canary_analyzer::CanaryAnalyzer;
 use crate::convergence::ConvergenceWatch;
 use crate::forward::{LeaderClient, forward_to_leader};
+use crate::https_certificates;
 use crate::leader;
 use crate::leader_finder;
 use crate::node_clients::NodeClients;
@@ -100,6 +102,8 @@ pub struct Parts {
     /// Whether this is the manager's first start since its machine booted. If it then finds no leader, the other nodes
     /// may be booting too.
     pub has_booted: bool,
+    /// The program that publishes the TXT records of DNS-01 challenges.
+    pub acme_dns_hook: Option<PathBuf>,
     /// The client that forwards requests to the leader.
     pub leader_client: LeaderClient,
     /// The user-facing HTTP API, served to other managers under [`API_PREFIX`](crate::forward::API_PREFIX).
@@ -131,18 +135,7 @@ impl Manager {
     /// Starts the gRPC endpoint, the Raft transport and the leader's tasks on the high-priority runtimes (see
     /// [`priority`]). Fails if a TLS configuration cannot be built.
     pub fn start(parts: Parts) -> Result<Self, IdentityError> {
-        let Parts {
-            has_booted,
-            raft,
-            transport,
-            own,
-            tls,
-            listener,
-            leader_client,
-            api,
-            cluster,
-            managers: known,
-        } = parts;
+        let Parts { has_booted, raft, transport, own, tls, listener, leader_client, cluster, .. } = parts;
         let control = priority::control();
         let _spawn_on_control = control.enter();
         let stopping = CancellationToken::new();
@@ -182,10 +175,10 @@ impl Manager {
             .add_service(VolumesServer::new(VolumesService { raft: raft.clone() }))
             .into_axum_router()
             .layer(from_fn_with_state(leader_client.clone(), forward_to_leader))
-            .merge(api.layer(from_fn(at_normal_priority)));
+            .merge(parts.api.layer(from_fn(at_normal_priority)));
         let routes = Routes::from(routes)
             .add_service(messages)
-            .add_service(RediscoveryService::new(cluster, known).into_server())
+            .add_service(RediscoveryService::new(cluster, parts.managers).into_server())
             .into_axum_router()
             .layer(from_fn_with_state(Authorizer::new(cluster, raft.clone()), authorize));
         let is_node = is_node_address(raft.clone());
@@ -219,6 +212,13 @@ impl Manager {
             stopped.clone(),
             leader_finder::run(raft.clone(), own.raft_id, client_config, stopping.clone()),
         );
+        let certificates =
+            https_certificates::run(raft.clone(), convergence.clone(), parts.acme_dns_hook, stopping.clone());
+        {
+            let runtime = priority::normal();
+            let _spawn_at_normal_priority = runtime.enter();
+            essential::spawn_until("HTTPS certificates", stopped.clone(), certificates);
+        }
         let leader = {
             let runtime = priority::leader();
             let _spawn_on_leader_runtime = runtime.enter();

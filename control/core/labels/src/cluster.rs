@@ -5,11 +5,45 @@ use std::time::Duration;
 
 use minicbor::{Decode, Encode};
 
+use crate::acme;
 use crate::duration::duration;
 use crate::is_name;
 use crate::value::{Value, ValueError};
 
 crate::labels!(ClusterValues for Cluster including gateway: crate::GatewayValues {
+    /// Selects the ACME server. `--acme-directory` sets this label.
+    ACME_DIRECTORY = "mesh.acme.directory" => acme_directory: Option<String> {
+        since: 3,
+        parse: acme::directory => "An `https://` URL, `staging`, or empty",
+        default: acme::non_empty(acme::LETS_ENCRYPT) => "Let's Encrypt",
+        if_invalid: None => "no ACME",
+    }
+
+    /// Names the secret with the DNS credentials for wildcard certificates. `--acme-dns-secret` sets this label.
+    ACME_DNS_SECRET = "mesh.acme.dns-secret" => acme_dns_secret: Option<String> {
+        since: 3,
+        parse: |value| Ok(acme::non_empty(value.text)) => "The name of a secret, or empty",
+        default: None => "No secret",
+        if_invalid: None => "the default",
+    }
+
+    /// Turns on ACME for HTTPS routes, and accepts the CA's terms of service. `--acme-email` sets this label. An update
+    /// that omits an ACME label keeps it, and an empty value selects its default.
+    ACME_EMAIL = "mesh.acme.email" => acme_email: Option<String> {
+        since: 3,
+        parse: acme::email => "An email address, or empty",
+        default: None => "No ACME",
+        if_invalid: None => "the default",
+    }
+
+    /// Holds the only root certificates that may verify the ACME server. `--acme-root` sets this label.
+    ACME_ROOT = "mesh.acme.root" => acme_root: Option<String> {
+        since: 3,
+        parse: acme::root => "PEM certificates, or empty",
+        default: None => "The system's roots",
+        if_invalid: None => "the default",
+    }
+
     /// Stops tasks from reaching the cloud metadata address, 169.254.169.254. It does not apply to tasks on the host
     /// network. `--block-metadata` sets this label.
     BLOCK_METADATA = "mesh.block-metadata" => block_metadata: bool {

@@ -15,6 +15,7 @@
 //! assert_eq!(labels.parsed().weight, 250);
 //! ```
 
+mod acme;
 mod cluster;
 mod container;
 mod declaration;
@@ -27,6 +28,7 @@ mod schedule;
 mod service;
 mod value;
 
+pub use self::acme::{LETS_ENCRYPT, LETS_ENCRYPT_STAGING};
 pub use self::cluster::*;
 pub use self::container::*;
 pub use self::declaration::{Declaration, Declared, FromLabels, LabelError, Problem, Scope, route_option};

@@ -4,7 +4,9 @@ use super::node::{JoinNode, new_node};
 use super::{find, network, tunnel, validate};
 use crate::encryption::{ENCRYPTION_VERSION, Reason, Stage};
 use crate::id::{ClusterId, Entropy};
-use crate::label::{BLOCK_METADATA, DEFAULT_POLICY, ENCRYPTION};
+use crate::label::{
+    ACME_DIRECTORY, ACME_DNS_SECRET, ACME_EMAIL, ACME_ROOT, BLOCK_METADATA, DEFAULT_POLICY, ENCRYPTION,
+};
 use crate::object::{Cluster, Meta, NodeState, VNI_MIN};
 use crate::refusal::Refusal;
 use crate::secret::SecretString;
@@ -63,6 +65,7 @@ pub fn init_cluster(
         return Err(Refusal::AlreadyInitialized);
     }
     validate::new_cluster(&request.spec)?;
+    check_dns_secret(store, &request.spec)?;
     let version = request.node.description.versions.max;
     validate::declared(&request.spec.labels, None, version)?;
     let mut node = new_node(request.node, version)?;
@@ -108,7 +111,15 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
     }
     if let Some(mut spec) = request.spec {
         // As with a service's policy, omitting a restriction does not remove it.
-        for key in [DEFAULT_POLICY, BLOCK_METADATA, ENCRYPTION] {
+        for key in [
+            DEFAULT_POLICY,
+            BLOCK_METADATA,
+            ENCRYPTION,
+            ACME_EMAIL,
+            ACME_DIRECTORY,
+            ACME_ROOT,
+            ACME_DNS_SECRET,
+        ] {
             let kept = cluster.spec.labels.get(key).filter(|_| !spec.labels.contains_key(key));
             spec.labels.extend(kept.map(|value| (key.to_owned(), value.clone())));
         }
@@ -121,6 +132,7 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
         {
             return Err(Refusal::TunnelInUse { nodes: nodes.to_vec() });
         }
+        check_dns_secret(store, &spec)?;
         cluster.spec = spec;
     }
     cluster.worker_token = request.worker_token.unwrap_or(cluster.worker_token);
@@ -161,5 +173,15 @@ fn check_immutable_settings(old: &ClusterSpec, new: &ClusterSpec) -> Result<(), 
     match fixed.iter().find(|(_, same)| !same) {
         Some((field, _)) => Err(Refusal::invalid(*field, "can only be set when the cluster is initialized")),
         None => Ok(()),
+    }
+}
+
+fn check_dns_secret(store: &Store, spec: &ClusterSpec) -> Result<(), Refusal> {
+    match &spec.labels.parsed().acme_dns_secret {
+        Some(name) if store.secrets().by_name(name).is_none() => Err(Refusal::invalid(
+            ACME_DNS_SECRET,
+            "the secret does not exist; create it, and then run `meshctl swarm update --acme-dns-secret NAME`",
+        )),
+        _ => Ok(()),
     }
 }

@@ -9,7 +9,7 @@ use crate::label;
 use crate::object::{Meta, Task};
 use crate::refusal::Refusal;
 use crate::spec::Labels;
-use crate::store::{ContentKind, Expect, Store, Transaction, Write};
+use crate::store::{ContentKind, Expect, Key, Store, Transaction, Write};
 use crate::time::Timestamp;
 
 /// Builds the transaction that creates a secret or config. Fails if the name is in use, or if the labels or the data
@@ -79,6 +79,12 @@ pub fn remove_content<K: ContentKind>(
     if !services.is_empty() {
         let name = content.spec.name.to_string();
         return Err(Refusal::ContentInUse { kind: K::KIND, name, services: services.into_iter().collect() });
+    }
+    let dns = find::cluster(store)?.spec.labels.parsed().acme_dns_secret.as_ref();
+    if dns.and_then(|name| store.secrets().by_name(name)).is_some_and(|it| Key::Secret(it.id) == K::key(id)) {
+        let reason =
+            "ACME uses it; select another secret or none with `meshctl swarm update --acme-dns-secret`";
+        return Err(Refusal::invalid("secret", reason));
     }
     let expect = Expect::Version(content.meta.version);
     Ok(Transaction { at: now, writes: vec![Write::Delete { key: K::key(id), expect }] })

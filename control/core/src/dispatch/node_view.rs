@@ -80,7 +80,7 @@ pub(super) fn node_assignments(store: &Store, node: NodeId, directory: &NodeDire
         names: directory.names.clone(),
         policies: super::policies::of_node(store, node),
         gateway: super::gateway::view(store, node),
-        ..secrets_and_configs(store, node)
+        ..super::certificates::add(store, node, secrets_and_configs(store, node))
     }
 }
 

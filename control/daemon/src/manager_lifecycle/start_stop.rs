@@ -256,6 +256,7 @@ impl ManagerSupervisor {
             listener,
             // A reboot empties the run directory.
             has_booted: std::fs::File::create_new(self.node.run_dir.join("manager-started")).is_ok(),
+            acme_dns_hook: self.node.acme_dns_hook.clone(),
             leader_client: leader_client.clone(),
             api: self.node.api.routes(leader_client),
             cluster: membership.cluster,

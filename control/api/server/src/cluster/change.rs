@@ -2,7 +2,7 @@
 
 use axum::http::StatusCode;
 use mesh_core::id::Entropy;
-use mesh_core::store::{Store, Transaction};
+use mesh_core::store::{Object, Store, Transaction, Write};
 use mesh_raft::proposal::ProposalEncodeError;
 use mesh_raft::{ProposeError, ReadError, StoreAccess, TransactError, transact};
 use mesh_rpc::entropy::SystemEntropy;
@@ -22,6 +22,7 @@ pub async fn commit<T>(
 ) -> Result<T, ApiError> {
     let decided = transact(store, |store| {
         let (value, mut transaction) = decide(store, &mut SystemEntropy)?;
+        check_own_certificates(store, &transaction)?;
         audit::add_records(store, &mut transaction);
         Ok((value, Some(transaction)))
     });
@@ -33,6 +34,29 @@ pub async fn commit<T>(
             ApiError::Cluster { message: conflict.to_string(), retry: true }
         }
     })
+}
+
+/// Fails if a service starts to use a certificate that cannot be served. `mesh-core` cannot parse certificates.
+///
+/// The certificates of the current and the previous spec are not checked, so an expired one never blocks a rollback.
+fn check_own_certificates(store: &Store, transaction: &Transaction) -> Result<(), ApiError> {
+    for write in &transaction.writes {
+        let Write::Put { object: Object::Service(new), .. } = write else { continue };
+        for (host, name) in &new.spec.labels.parsed().routes.certificates {
+            let mut known = store
+                .service(new.id)
+                .into_iter()
+                .flat_map(|old| [&old.spec].into_iter().chain(old.previous_spec.as_deref()));
+            if !known.any(|spec| spec.labels.parsed().routes.certificates.get(host) == Some(name))
+                && let Some(secret) = store.secrets().by_name(name)
+                && let Err(error) = mesh_identity::https::import(secret, host, transaction.at)
+            {
+                let reason = format!("secret {name}: {error}; it must hold the host's chain and key");
+                return Err(ApiError::field("mesh.route.certificate", reason));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Runs `work` to completion, even if the returned future is dropped because the client has disconnected.

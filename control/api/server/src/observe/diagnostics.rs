@@ -186,8 +186,17 @@ async fn gather(cluster: impl Cluster) -> Vec<Diagnostics> {
         let labels = LabelFindings::of(&store);
         report.problems.extend(labels.invalid);
         report.advice.extend(labels.retired);
+        report.problems.extend(certificate_problems(&store));
     }
     reports
+}
+
+fn certificate_problems(store: &Store) -> impl Iterator<Item = String> {
+    mesh_core::certificates::statuses(store, now()).filter_map(|(host, status)| {
+        let (problem, state, issuer) = (status.problem?, status.state, status.issuer);
+        let expiry = status.not_after.map_or_else(|| "-".to_owned(), mesh_convert::seconds_text);
+        Some(format!("certificate {host} is {state} (issuer {issuer}, expiry {expiry}): {problem}"))
+    })
 }
 
 async fn check_node(cluster: &impl Cluster, node: &Node) -> Diagnostics {

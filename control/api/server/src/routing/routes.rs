@@ -16,7 +16,7 @@ use super::route::Endless::{self, Always};
 use super::route::Route;
 use super::route::ServedBy::{Engine, Leader, TaskNode, ThisNode};
 use super::route::TaskOperation::{AnyState, Exec, Inspect, Remove, Running, Stop, Wait};
-use crate::admin::{backup, swarm, upgrade, users};
+use crate::admin::{backup, certificates, swarm, upgrade, users};
 use crate::docker::containers::{self, archive, debug, exec, logs, port_forward, service_logs, stats};
 use crate::docker::engine::EngineRule::{
     AddVersions, CreateContainer, IfExec, IfLocalDriver, IfNetwork, IfPull, ListNetworks, Never,
@@ -217,6 +217,10 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     // Never retry this request. If the first attempt succeeded, a retry could not return the issued certificate.
     Route::new(POST, "/mesh/v1/users", users::add, Leader).repeatable_if(|_| false).versioned(users::encode_cluster),
     Route::new(DELETE, "/mesh/v1/users/{name}", users::remove, Leader),
+    Route::new(GET, "/mesh/v1/certificates", certificates::list, Leader).open_to(Viewer),
+    Route::new(POST, "/mesh/v1/certificates/{host}/renew", certificates::renew, Leader).repeatable_if(|_| false),
+    Route::new(GET, "/mesh/v1/certificate-authority", certificates::authority, Leader),
+    Route::new(POST, "/mesh/v1/certificate-authority/rotate", certificates::rotate, Leader).repeatable_if(|_| false),
 ]);
 
 /// The route of requests that match no entry of the table.

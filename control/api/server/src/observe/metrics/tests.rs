@@ -5,6 +5,7 @@ mod reference;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mesh_core::certificates::{Problem, State, Status};
 use mesh_core::id::{ClusterId, NodeId};
 use mesh_core::object::TaskState;
 use mesh_core::testing::{VirtualCluster, service_spec};
@@ -115,6 +116,17 @@ fn full_metrics() -> Metrics {
         cluster: Some(ClusterMetrics {
             jobs: [("backup".to_owned(), mesh_core::object::ScheduleStatus::default())].into(),
             blocked_volumes: vec![("data".to_owned(), "missing")],
+            certificates: vec![(
+                "shop.test".to_owned(),
+                Status {
+                    issuer: "none".to_owned(),
+                    not_after: None,
+                    next_attempt: None,
+                    state: State::Failing,
+                    problem: Some(Problem { message: String::new(), remedy: "wait" }),
+                    note: None,
+                },
+            )],
             ..ClusterMetrics::new(&cluster.store, |_| 1)
         }),
         policy: vec![mesh_dataplane::policy::PolicyCount {

@@ -392,7 +392,23 @@ fn write_cluster(to: &mut Families<'_>, cluster: &ClusterMetrics) -> fmt::Result
     let help = "Number of a service's desired tasks that are not running. Reported for at most 100 services.";
     let missing = missing.map(|(service, count)| (service.as_str(), *count));
     to.each("mesh_service_missing_tasks", help, "service", ConstGauge::new, missing)?;
+    write_certificates(to, cluster)?;
     write_jobs(to, &cluster.jobs)
+}
+
+fn write_certificates(to: &mut Families<'_>, cluster: &ClusterMetrics) -> fmt::Result {
+    let listed =
+        || cluster.certificates.iter().take(LISTED_SERVICES_MAX).map(|(host, it)| (host.as_str(), it));
+    let help = "Unix time at which the certificate of an HTTPS route expires. Reported for the 100 most urgent hosts.";
+    let times =
+        listed().map(|(host, it)| (host, it.not_after.unwrap_or_default().since(Timestamp::ZERO).as_secs()));
+    to.each("mesh_certificate_expiry_timestamp_seconds", help, "host", ConstGauge::new, times)?;
+    let help =
+        "Is 1 for a host whose certificate cannot be obtained or renewed. Reported for at most 100 hosts.";
+    let problems = listed().filter_map(|(host, it)| {
+        Some(([("host", host), ("remedy", it.problem.as_ref()?.remedy)], ConstGauge::new(1_u64)))
+    });
+    to.family("mesh_certificate_problem", help, problems)
 }
 
 fn write_jobs(to: &mut Families<'_>, jobs: &BTreeMap<String, ScheduleStatus>) -> fmt::Result {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mesh_core::certificates::{State, Status, statuses};
 use mesh_core::id::{ClusterId, NodeId};
 use mesh_core::object::{NodeState, ScheduleStatus, Service, TaskState};
 use mesh_core::store::Store;
@@ -78,6 +79,8 @@ pub struct ClusterMetrics {
     pub blocked_volumes: Vec<(String, &'static str)>,
     /// The state of each scheduled job, by service name.
     pub jobs: BTreeMap<String, ScheduleStatus>,
+    /// The HTTPS certificates in use, by host. Those with a problem come first, and then the earliest to expire.
+    pub certificates: Vec<(String, Status)>,
 }
 
 /// Swarm's names for the node states.
@@ -99,7 +102,11 @@ impl ClusterMetrics {
         }
         let missing = store.services().map(|service| (service.spec.name.to_string(), missing_tasks(service)));
         let blocked = store.blocked_volumes().into_iter();
+        let used = statuses(store, mesh_rpc::clock::now()).filter(|(_, it)| it.state != State::Unused);
+        let mut certificates: Vec<_> = used.map(|(host, status)| (host.to_string(), status)).collect();
+        certificates.sort_by_key(|(_, it)| (it.problem.is_none(), it.not_after));
         Self {
+            certificates,
             blocked_volumes: blocked
                 .filter_map(|(name, cause)| Some((name.to_owned(), cause.name()?)))
                 .collect(),

@@ -14,7 +14,7 @@ meshd exports these metrics in the Prometheus text format at `/metrics`, on its 
 [Metrics and logs](../guides/metrics-and-logs.md) shows how to collect them.";
 
 /// The description of each metric label.
-const LABELS: [(&str, &str); 25] = [
+const LABELS: [(&str, &str); 27] = [
     ("action", "`deny` for rejected traffic, and `audit` for traffic that passed in audit mode."),
     (
         "answer",
@@ -34,6 +34,7 @@ const LABELS: [(&str, &str); 25] = [
         "The status class, from `1xx` to `5xx`, or `none` if the target closed the connection without a response.",
     ),
     ("direction", "`sent` for bytes from the caller, and `received` for bytes from the target."),
+    ("host", "The host of an HTTPS route."),
     ("kind", "`vip` for virtual IPs, and `published` for published ports."),
     ("label", "The service label whose rules were violated, such as `mesh.allow`."),
     ("le", "The upper bound of a histogram bucket."),
@@ -47,6 +48,7 @@ const LABELS: [(&str, &str); 25] = [
     ),
     ("protocol", "`tcp` or `udp`."),
     ("reason", "A [drop reason](drop-reasons.md#drop-reasons)."),
+    ("remedy", "The action that fixes a certificate. `meshctl certificate ls` also shows the error."),
     (
         "resource",
         "A [shared resource](../concepts/shared-resources.md), such as `connection-table` or `dns`.",

@@ -1,0 +1,107 @@
+//! The times of renewals and retries.
+//!
+//! Let's Encrypt allows five failed validations per host and hour. It pauses a host after 1,152 consecutive failures,
+//! and forgives one each day. The back-off makes three attempts in the first hour, DNS changes add at most two, and the
+//! delay ends at one day.
+
+use std::net::IpAddr;
+use std::ops::Range;
+use std::time::Duration;
+
+use super::source::Source;
+use crate::object::{Cause, Certificate, Failure, Resolution};
+use crate::store::Store;
+use crate::text::{MESSAGE_MAX, sanitize_text};
+use crate::time::Timestamp;
+
+/// Maximum delay that a CA can request. The longest rate limit of Let's Encrypt lasts a week.
+const RETRY_AFTER_MAX: Duration = Duration::from_hours(7 * 24);
+
+/// An attempt that did not yield a certificate.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct FailedAttempt {
+    pub cause: Cause,
+    pub message: String,
+    /// The delay in the CA's `Retry-After` header, or zero.
+    pub retry_after: Duration,
+    pub resolution: Resolution,
+}
+
+impl FailedAttempt {
+    pub fn new(cause: Cause, message: impl std::fmt::Display) -> Self {
+        let mut message = format!("{message}");
+        sanitize_text(&mut message, MESSAGE_MAX);
+        Self { cause, message, retry_after: Duration::ZERO, resolution: Resolution::Missing }
+    }
+}
+
+impl Certificate {
+    /// Records `attempt` and schedules the next one. The current certificate stays in use.
+    pub fn record_failure(&mut self, source: &Source, attempt: FailedAttempt, now: Timestamp) {
+        let FailedAttempt { cause, message, retry_after, resolution } = attempt;
+        let (since, mut rejections, best) =
+            self.failure.as_ref().map_or((now, 0, resolution), |it| (it.since, it.rejections, it.resolution));
+        let delay = if matches!(cause, Cause::Validation | Cause::Refused | Cause::RateLimit) {
+            rejections = rejections.saturating_add(1);
+            Duration::from_mins(match rejections {
+                1 => 1,
+                2 => 10,
+                3..=26 => 60,
+                27..=146 => 6 * 60,
+                _ => 24 * 60,
+            })
+        } else {
+            now.since(since).clamp(Duration::from_secs(5), Duration::from_mins(15))
+        };
+        self.order.take_if(|_| matches!(cause, Cause::Validation | Cause::Refused));
+        self.failure = Some(Failure {
+            cause,
+            message,
+            settings: source.digest(cause),
+            since,
+            rejections,
+            retry_at: now + delay.max(retry_after.min(RETRY_AFTER_MAX)),
+            resolution: resolution.max(best),
+        });
+    }
+
+    /// Ends the back-off after a failed validation, if the host resolves better than at any earlier attempt.
+    pub fn record_resolution(&mut self, resolution: Resolution, now: Timestamp) {
+        if let Some(failure) = &mut self.failure
+            && failure.cause == Cause::Validation
+            && resolution > failure.resolution
+        {
+            (failure.resolution, failure.retry_at) = (resolution, now);
+        }
+    }
+}
+
+/// Classifies the `addresses` that a host resolves to.
+pub fn resolution(store: &Store, addresses: &[IpAddr]) -> Resolution {
+    let mut own = store.nodes().flat_map(|node| {
+        let interfaces = node.description.addresses.iter().copied().map(IpAddr::V4);
+        interfaces.chain([node.status.addr]).chain(node.status.nat_addr)
+    });
+    match addresses {
+        [] => Resolution::Missing,
+        _ if own.any(|address| addresses.contains(&address)) => Resolution::Node,
+        _ => Resolution::Elsewhere,
+    }
+}
+
+/// Returns the time at two thirds of a new certificate's lifetime. If the CA has backdated the certificate by so much
+/// that it would be renewed in a loop, returns the middle of the remaining time.
+pub fn renewal_time(validity: Range<Timestamp>, now: Timestamp) -> Timestamp {
+    (validity.end - validity.end.since(validity.start) / 3).max(now + validity.end.since(now) / 2)
+}
+
+/// Returns a time in the CA's renewal `window` (RFC 9773, section 4.2). The same window gives the same time.
+///
+/// A faulty window can neither let the certificate expire nor cause more than one order per day, or per tenth of the lifetime.
+pub fn renewal_in_window(certificate: &Certificate, window: Range<Timestamp>) -> Timestamp {
+    let issued = &certificate.issued;
+    let margin = (issued.not_after.since(issued.not_before) / 10).min(Duration::from_hours(24));
+    let offset = window.end.since(window.start) / 256 * u32::from(certificate.key().bits().to_be_bytes()[0]);
+    (window.start + offset).min(issued.not_after - margin).max(issued.not_before + margin)
+}
