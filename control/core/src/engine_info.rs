@@ -3,6 +3,7 @@
 //! The facts travel as Docker's engine labels, because clients display those labels, placement constraints match them,
 //! and nodes of release 0.2.0 read them. Only this module knows the keys and the syntax.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use crate::encryption::{REPORTED_MAX, Stage};
@@ -20,9 +21,14 @@ const UNSUPPORTED: &str = "unsupported-options";
 const ENCRYPTION_STAGE: &str = "encryption-stage";
 const UNREACHABLE_PEERS: &str = "unreachable-peers";
 const CANDIDATES: &str = "tunnel-addresses";
+const GATEWAY: &str = "gateway";
+const GATEWAY_PROBLEM: &str = "gateway-problem.";
+const SERVING: &str = "serving";
 
 /// Maximum number of entries in one list.
 const ENTRIES_MAX: usize = 32;
+/// Maximum length of a key or message from the gateway, in bytes.
+const GATEWAY_TEXT_MAX: usize = 512;
 
 /// The state of a node's runtime and dataplane.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,6 +50,60 @@ pub struct EngineInfo {
     pub unreachable_peers: Vec<Ipv4Addr>,
     /// Up to [`REPORTED_MAX`] interface addresses at which the node's tunnel may be reachable.
     pub candidates: Vec<IpAddr>,
+    /// The state of the gateway, or `None` if the agent has not tried to run one.
+    pub gateway: Option<GatewayStatus>,
+}
+
+/// The state of a node's gateway.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum GatewayStatus {
+    /// The gateway does not serve the current routes, for this reason.
+    Failed(String),
+    Serving {
+        /// The reasons why entries are not served. A key is the `HOST[/PATH]` of a disabled route, `certificate HOST`,
+        /// or `…` if the node has more than 32 problems.
+        problems: BTreeMap<String, String>,
+    },
+}
+
+impl GatewayStatus {
+    /// Returns one sentence for each problem.
+    pub fn findings(&self) -> Vec<String> {
+        match self {
+            Self::Failed(reason) => vec![format!("this node does not serve the routes: {reason}")],
+            Self::Serving { problems } => problems
+                .iter()
+                .map(|(entry, reason)| format!("the gateway cannot serve {entry}: {reason}"))
+                .collect(),
+        }
+    }
+
+    fn to_labels(&self) -> Vec<(String, String)> {
+        let clean =
+            |text: &str| text[..text.floor_char_boundary(GATEWAY_TEXT_MAX)].replace(char::is_control, " ");
+        let label =
+            |(entry, reason): (&String, &String)| (GATEWAY_PROBLEM.to_owned() + &clean(entry), clean(reason));
+        match self {
+            Self::Failed(reason) => vec![(GATEWAY.to_owned(), clean(reason))],
+            Self::Serving { problems } => {
+                let omitted = problems.len().saturating_sub(ENTRIES_MAX);
+                let rest =
+                    (omitted != 0).then(|| label((&"…".to_owned(), &format!("{omitted} more entries"))));
+                let listed = problems.iter().take(ENTRIES_MAX).map(label).chain(rest);
+                listed.chain([(GATEWAY.to_owned(), SERVING.to_owned())]).collect()
+            }
+        }
+    }
+
+    fn from_labels(labels: &Labels) -> Option<Self> {
+        let problems = labels
+            .iter()
+            .filter_map(|(key, it)| Some((key.strip_prefix(GATEWAY_PROBLEM)?.to_owned(), it.clone())));
+        Some(match labels.get(GATEWAY)?.as_str() {
+            SERVING => Self::Serving { problems: problems.take(ENTRIES_MAX + 1).collect() },
+            reason => Self::Failed(reason.to_owned()),
+        })
+    }
 }
 
 impl EngineInfo {
@@ -73,6 +133,7 @@ impl EngineInfo {
             encryption_stage,
             unreachable_peers,
             candidates,
+            gateway,
         } = self;
         let labels = [
             (RUNTIME, join(runtime)),
@@ -91,6 +152,7 @@ impl EngineInfo {
             .into_iter()
             .filter(|(_, text)| !text.is_empty())
             .map(|(key, text)| (key.to_owned(), text))
+            .chain(gateway.iter().flat_map(GatewayStatus::to_labels))
             .collect()
     }
 }
@@ -122,6 +184,7 @@ impl FromLabels for EngineInfo {
             excluded_interfaces: strings(EXCLUDED_INTERFACES),
             encryption_stage: list(ENCRYPTION_STAGE).find_map(Stage::from_name),
             unreachable_peers: list(UNREACHABLE_PEERS).take(REPORTED_MAX).flat_map(str::parse).collect(),
+            gateway: GatewayStatus::from_labels(labels),
             candidates: list(CANDIDATES).take(REPORTED_MAX).flat_map(str::parse).collect(),
         }
     }
@@ -134,6 +197,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn gateway_status_is_bounded_and_reports_omissions() {
+        let problems = (0..1000).map(|it| (format!("{it}{}", "é".repeat(999)), "é\n".repeat(999))).collect();
+        let labels =
+            EngineInfo { gateway: Some(GatewayStatus::Serving { problems }), ..EngineInfo::default() }
+                .to_labels();
+        assert!(encode(&labels).len() < 36 << 10);
+        assert!(labels.parsed().gateway.as_ref().unwrap().findings()[32].ends_with("968 more entries"));
+    }
+
+    #[test]
     fn engine_labels_keep_the_format_of_release_0_2_0() {
         let info = EngineInfo {
             runtime: Some("docker".into()),
@@ -144,7 +217,7 @@ mod tests {
             excluded_interfaces: vec!["gre0".into()],
             ..EngineInfo::default()
         };
-        let mut released = std::collections::BTreeMap::from([
+        let mut released = BTreeMap::from([
             ("runtime", "docker"),
             ("log-drivers", "gelf,none"),
             ("volume-drivers", "local"),
