@@ -21,6 +21,13 @@ const HELPERS: [(&str, u32, u32); 2] = [("dns", 65_531, 1 << 30), ("encryption",
 /// A DNS record type that only the DNS server answers.
 const TXT: u16 = 16;
 
+/// Returns the process ID of the helper `name` on `node`, if the helper is running.
+pub fn pid(lab: &Lab, node: u8, name: &str) -> Option<Pid> {
+    let connect = || UnixStream::connect(format!("/run/mesh/{name}.sock"));
+    let socket = lab.inside(Machine::Node(node_name(node)), connect).ok()?;
+    Some(Pid::from_raw(getsockopt(&socket, sockopt::PeerCredentials).unwrap().pid()))
+}
+
 /// The worker n2 of a lab with an encrypted network.
 struct Worker {
     lab: Lab,
@@ -41,10 +48,7 @@ impl Worker {
         let Self { lab, own_task, route: (caller, target) } = self;
         let pids = HELPERS.map(|(name, ..)| {
             lab.wait(&format!("a new {name} server"), || {
-                let connect = || UnixStream::connect(format!("/run/mesh/{name}.sock"));
-                let socket = lab.inside(Machine::Node(node_name(2)), connect).ok()?;
-                let pid = Pid::from_raw(getsockopt(&socket, sockopt::PeerCredentials).unwrap().pid());
-                (!replaced.contains(&pid)).then_some(pid)
+                pid(lab, 2, name).filter(|pid| !replaced.contains(pid))
             })
         });
         lab.wait("a response over the encrypted network", || {

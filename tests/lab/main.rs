@@ -40,6 +40,7 @@ mod explain;
 mod failover;
 mod firewall;
 mod flow_budgets;
+mod gateway;
 mod harness;
 mod health;
 mod helpers;
