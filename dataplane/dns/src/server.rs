@@ -20,6 +20,7 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -106,8 +107,9 @@ struct Server {
 }
 
 impl Service for Server {
-    const SANDBOX: Sandbox = Sandbox { user: 65_531, memory: 1 << 30, connects: true, uses_bpf_maps: true };
-    const THREADS: usize = 2;
+    const SANDBOX: Sandbox =
+        Sandbox { user: 65_531, memory: 1 << 30, connects: true, half_closes: false, uses_bpf_maps: true };
+    const THREADS: RangeInclusive<usize> = 2..=2;
 
     type Helper = Launch;
     type Resources = Resources;

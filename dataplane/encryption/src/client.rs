@@ -20,7 +20,12 @@ impl Launch {
     /// the wildcard address itself, and would take the datagrams until it has replaced the server.
     pub fn new(control: PathBuf, settings: &Settings) -> Self {
         let only = settings.source.filter(|_| settings.peers.values().any(|peer| peer.is_legacy));
-        Self(Location { control, listen: (only.unwrap_or(ANY), ENCRYPTION_PORT).into(), netns: None })
+        Self(Location {
+            control,
+            listen: (only.unwrap_or(ANY), ENCRYPTION_PORT).into(),
+            second_port: None,
+            netns: None,
+        })
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::File;
+use std::ops::RangeInclusive;
 use std::process::ExitCode;
 use std::sync::{Arc, Once};
 use std::{io, slice, thread};
@@ -39,9 +40,14 @@ struct Server {
 }
 
 impl Service for Server {
-    const SANDBOX: Sandbox =
-        Sandbox { user: 65_533, memory: 512 << 20, connects: false, uses_bpf_maps: false };
-    const THREADS: usize = 1;
+    const SANDBOX: Sandbox = Sandbox {
+        user: 65_533,
+        memory: 512 << 20,
+        connects: false,
+        half_closes: false,
+        uses_bpf_maps: false,
+    };
+    const THREADS: RangeInclusive<usize> = 1..=1;
 
     type Helper = Launch;
     type Resources = (Wire, u32);

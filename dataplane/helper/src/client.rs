@@ -1,6 +1,7 @@
 //! meshd's half of a helper process.
 
 mod launch;
+mod predecessor;
 pub(crate) mod standby;
 mod supervisor;
 
@@ -113,8 +114,15 @@ impl<H: Helper> Connection<H> {
 }
 
 /// Stops the helper at `control`, even if it hangs or belongs to another release, and removes its socket, lock and log
-/// files. Succeeds if no helper is running. Use [`Supervisor::stop`] if the helper is supervised.
+/// files. Also ends its draining predecessors. Succeeds if no helper is running.
+///
+/// Use [`Supervisor::stop`] if the helper is supervised.
 pub async fn stop(control: &Path) -> Result<(), Error> {
+    let stopped = stop_current(control).await;
+    stopped.and(predecessor::kill_all(control).await)
+}
+
+async fn stop_current(control: &Path) -> Result<(), Error> {
     standby::dismiss(control).await?;
     match Channel::connect(control).await {
         Ok((channel, process)) => {

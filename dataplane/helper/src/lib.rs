@@ -38,6 +38,8 @@ pub trait Helper: Sized + Send + Sync + 'static {
     /// The constructor of a helper that a standby process must restart while meshd is down. Such a helper has no
     /// settings besides its location.
     const STANDBY: Option<fn(Location) -> Self> = None;
+    /// Maximum time for which a process finishes its pending work after it has been replaced.
+    const HANDOVER_DRAIN: Duration = DRAIN_TIMEOUT;
 
     /// The configuration that the helper serves from.
     type Table: Send + Sync;
@@ -54,6 +56,16 @@ pub trait Helper: Sized + Send + Sync + 'static {
     /// Returns the request that activates `table`. `previous` is the last table that the helper acknowledged on the
     /// same connection, so the request may hold only the differences.
     fn publication(version: u64, table: &Self::Table, previous: Option<&Self::Table>) -> Self::Request;
+
+    /// Combines two consecutive publications. A helper that has a standby and publishes differences must implement this.
+    fn merge(earlier: &mut Self::Request, later: Self::Request) {
+        *earlier = later;
+    }
+
+    /// Fails if a process without a predecessor could not start. The check makes retries cheap while a cause persists.
+    fn check_start(&self) -> Result<(), Error> {
+        Ok(())
+    }
 
     /// Returns the table version and the status in `reply`, or `None` if the reply does not acknowledge a table.
     fn acknowledgement(reply: Self::Reply) -> Option<(u64, Self::Status)>;
@@ -81,7 +93,10 @@ pub struct Location {
     /// Address on which to receive network traffic
     #[arg(long)]
     pub listen: SocketAddr,
-    /// Path of the network namespace to listen in [default: the current namespace]
+    /// Second port on which to receive network traffic
+    #[arg(long)]
+    pub second_port: Option<u16>,
+    /// Path of the network namespace that leads to the tasks [default: the current namespace]
     #[arg(long)]
     pub netns: Option<PathBuf>,
 }
@@ -97,6 +112,7 @@ impl Location {
             netns: inspect(self.netns.as_deref().unwrap_or(Path::new("/proc/self/ns/net")))?.ino(),
             executable: (executable.dev(), executable.ino()),
             unbound: None,
+            second_port: self.second_port,
         })
     }
 }

@@ -84,7 +84,7 @@ pub struct Identity {
     pub pid: u32,
     #[n(2)]
     pub listen: SocketAddr,
-    /// Inode number of the network namespace that the helper listens in.
+    /// Inode number of the network namespace in [`crate::Location::netns`].
     #[n(3)]
     pub netns: u64,
     /// Device and inode number of the helper's executable.
@@ -93,11 +93,13 @@ pub struct Identity {
     /// The optional sockets that the helper could not bind. Each helper defines its own numbers.
     #[n(5)]
     pub unbound: Option<Vec<u8>>,
+    #[n(6)]
+    pub second_port: Option<u16>,
 }
 
 impl Identity {
     pub(crate) fn listens_like(&self, other: &Self) -> bool {
-        (self.listen, self.netns) == (other.listen, other.netns)
+        (self.listen, self.second_port, self.netns) == (other.listen, other.second_port, other.netns)
     }
 }
 

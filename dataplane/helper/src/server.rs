@@ -10,6 +10,7 @@ mod takeover;
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};
+use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -35,8 +36,8 @@ pub type Descriptors = [OwnedFd; fd_passing::COUNT];
 /// The work of a helper process.
 pub trait Service: Sized + Send + Sync + 'static {
     const SANDBOX: Sandbox;
-    /// Number of Tokio worker threads.
-    const THREADS: usize;
+    /// The range for the number of Tokio worker threads. Within the range, each CPU gets one thread.
+    const THREADS: RangeInclusive<usize>;
 
     type Helper: Helper;
     /// The descriptors that need privileges to open but are not handed over.
@@ -125,12 +126,15 @@ fn run<S: Service>(
     // Capabilities belong to a thread, so no second thread may exist until they have been dropped.
     let takeover = Takeover::perform(location, S::Helper::PROTOCOL, listen, open);
     let takeover = runtime(&mut Builder::new_current_thread())?.block_on(takeover)?;
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     S::configure(&takeover.descriptors);
     S::SANDBOX
         .drop_privileges(&location.control.with_extension("root"))
         .map_err(Error::io("drop privileges"))?;
     drop(lock);
-    let runtime = runtime(Builder::new_multi_thread().worker_threads(S::THREADS))?;
+    let runtime = runtime(
+        Builder::new_multi_thread().worker_threads(cpus.clamp(*S::THREADS.start(), *S::THREADS.end())),
+    )?;
     let served = runtime.block_on(serve::<S>(takeover));
     essential::enforce(false);
     runtime.shutdown_background();
@@ -150,7 +154,8 @@ async fn serve<S: Service>(takeover: Takeover<S::Resources>) -> io::Result<()> {
     let drain = Drain::default();
     let service = S::start(copies, resources, &drain)?;
     tracing::info!(listen = %identity.listen, "{} is listening", S::Helper::NAME);
-    let control = Arc::new(Control { service, identity, descriptors, exit: Notify::new() });
+    let control =
+        Arc::new(Control { service, identity, descriptors: Some(descriptors).into(), exit: Notify::new() });
     essential::spawn_forever("control socket", Arc::clone(&control).serve(listener));
     report(READY);
 
@@ -159,7 +164,9 @@ async fn serve<S: Service>(takeover: Takeover<S::Resources>) -> io::Result<()> {
         () = control.exit.notified() => false,
     };
     tracing::info!(terminated, "{} is shutting down", S::Helper::NAME);
-    if tokio::time::timeout(DRAIN_TIMEOUT, drain.finish()).await.is_err() {
+    // After a signal, no successor serves until this process has exited.
+    let limit = if terminated { DRAIN_TIMEOUT } else { S::Helper::HANDOVER_DRAIN };
+    if tokio::time::timeout(limit, drain.finish()).await.is_err() {
         tracing::info!("shutdown timeout expired; dropping pending work");
     }
     if terminated {

@@ -81,6 +81,7 @@ fn dns_launch(run_dir: &Path, dataplane: &Dataplane, own: SocketAddr) -> Launch 
         location: Location {
             control: dns_socket(run_dir),
             listen: SocketAddr::new(DNS_SERVER.into(), DNS_PORT),
+            second_port: None,
             netns: Some(dataplane.dns_netns()),
         },
         args: Args {

@@ -301,6 +301,7 @@ async fn incompatible_server_is_stopped_and_replaced() {
         netns: 0,
         executable: (0, 0),
         unbound: None,
+        second_port: None,
     };
     let former = tokio::spawn(other_release(listener, identity));
     let refused = DnsControl::connect(&fixture.launch.location.control).await.map(drop).unwrap_err();

@@ -45,7 +45,12 @@ impl Fixture {
         std::fs::create_dir_all(&directory).unwrap();
         let launch = Launch {
             executable: env!("CARGO_BIN_EXE_mesh-dns-test-server").into(),
-            location: Location { control: directory.join("dns.sock"), listen: free_address(), netns: None },
+            location: Location {
+                control: directory.join("dns.sock"),
+                listen: free_address(),
+                second_port: None,
+                netns: None,
+            },
             args: Args { node: None, state: directory.join("dns.state"), hold: None, maps: None },
         };
         Self { directory, launch }

@@ -9,7 +9,8 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::protocol::{Channel, READY, within};
+use super::predecessor::Predecessor;
+use crate::protocol::{READY, within};
 use crate::{Error, FILE_SIZE_MAX, Helper, Location, log_file};
 
 /// Maximum time to wait for a new helper to report that it is ready.
@@ -24,7 +25,10 @@ const ENVIRONMENT: [&str; 2] = ["MESHD_LOG_LEVEL", "MESH_PANIC_IN"];
 /// Fails if the process reports an error, exits or is not ready within 20 seconds.
 pub async fn spawn<H: Helper>(helper: &H) -> Result<u32, Error> {
     let control = &helper.location().control;
-    let predecessor = Channel::connect(control).await.map(|(_, process)| process);
+    let predecessor = Predecessor::find::<H>(control).await;
+    if predecessor.is_none() {
+        helper.check_start()?;
+    }
     let mut child = command(helper)?.spawn().map_err(Error::file("run", helper.command_line().0))?;
     let pid = child.id().unwrap_or_default();
     let report = within(START_TIMEOUT, first_line(&mut child)).await;
@@ -36,8 +40,8 @@ pub async fn spawn<H: Helper>(helper: &H) -> Result<u32, Error> {
     }
     tokio::spawn(async move {
         // The new process has no privileges left, so it cannot kill a predecessor that keeps running.
-        if let Ok(predecessor) = predecessor
-            && let Err(error) = predecessor.ensure_exit().await
+        if let Some(predecessor) = predecessor
+            && let Err(error) = predecessor.ensure_exit::<H>().await
         {
             tracing::warn!(%error, "cannot stop the previous {}", H::NAME);
         }
@@ -49,10 +53,11 @@ pub async fn spawn<H: Helper>(helper: &H) -> Result<u32, Error> {
 }
 
 pub(super) fn command(helper: &impl Helper) -> Result<Command, Error> {
-    let (Location { control, listen, netns }, (executable, arguments)) =
+    let (Location { control, listen, second_port, netns }, (executable, arguments)) =
         (helper.location(), helper.command_line());
     let mut command = Command::new(executable);
     command.args(arguments).arg("--control").arg(control).arg("--listen").arg(listen.to_string());
+    command.args(second_port.map(|port| format!("--second-port={port}")));
     if let Some(netns) = netns {
         command.arg("--netns").arg(netns);
     }

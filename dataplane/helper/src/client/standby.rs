@@ -8,6 +8,7 @@ use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::{UnixListener, UnixStream};
@@ -32,18 +33,23 @@ fn socket(control: &Path) -> PathBuf {
 }
 
 /// meshd's handle to a standby process. Dropping the handle activates the process.
-#[derive(Default)]
-pub(super) struct Standby {
+pub(super) struct Standby<H: Helper> {
     process: Option<(Child, Channel, Location)>,
     /// The encoded request that the process has acknowledged.
     sent: Vec<u8>,
+    /// The table that the process holds.
+    table: Option<Arc<H::Table>>,
 }
 
-impl Standby {
+impl<H: Helper> Standby<H> {
+    pub fn new() -> Self {
+        Self { process: None, sent: Vec::new(), table: None }
+    }
+
     /// Ensures that a standby process has `table`, if `helper` needs one. An error is logged.
-    pub async fn update<H: Helper>(&mut self, helper: &H, table: &H::Table) {
+    pub async fn update(&mut self, helper: &H, table: &Arc<H::Table>) {
         if H::STANDBY.is_some()
-            && let Err(error) = self.send(helper, &H::publication(0, table, None)).await
+            && let Err(error) = self.send(helper, table).await
         {
             tracing::warn!(%error, "cannot update the standby process of the {}", H::NAME);
             if let Some((mut child, _channel, _)) = self.process.take() {
@@ -52,7 +58,7 @@ impl Standby {
         }
     }
 
-    async fn send<H: Helper>(&mut self, helper: &H, request: &H::Request) -> Result<(), Error> {
+    async fn send(&mut self, helper: &H, table: &Arc<H::Table>) -> Result<(), Error> {
         let is_usable = self.process.as_mut().is_some_and(|(child, _, location)| {
             location == helper.location() && matches!(child.try_wait(), Ok(None))
         });
@@ -63,9 +69,9 @@ impl Standby {
                 command.arg("--standby").stdin(OwnedFd::from(theirs.into_std()?)).stdout(Stdio::null());
                 Ok((command.spawn()?, Channel::connected(ours), helper.location().clone()))
             });
-            *self =
-                Self { process: Some(started.map_err(Error::io("start the process"))?), sent: Vec::new() };
+            *self = Self { process: Some(started.map_err(Error::io("start the process"))?), ..Self::new() };
         }
+        let request = &H::publication(0, table, self.table.replace(Arc::clone(table)).as_deref());
         let encoded = mesh_encoding::encode(request);
         if let Some((_, channel, _)) = self.process.as_mut().filter(|_| encoded != self.sent) {
             channel.request::<bool>(H::PROTOCOL, request).await?;
@@ -108,11 +114,14 @@ pub(crate) fn run<H: Helper>(location: Location) -> Result<(), Error> {
     runtime.and_then(|runtime| runtime.block_on(work)).map_err(Error::io("run the standby process"))
 }
 
-/// Acknowledges requests until meshd has exited, and returns the last request.
+/// Acknowledges requests until meshd has exited, and returns their combination.
 async fn last_request<H: Helper>(meshd: &mut Channel) -> Option<H::Request> {
     let mut last = None;
     while let Ok(request) = meshd.receive(H::PROTOCOL).await {
-        last = Some(request);
+        match &mut last {
+            Some(last) => H::merge(last, request),
+            None => last = Some(request),
+        }
         let _closed = meshd.send(H::PROTOCOL, &true).await;
     }
     last

@@ -22,6 +22,7 @@ const RESTART_DELAY: Duration = Duration::from_millis(20);
 pub struct Supervisor<H: Helper>(mpsc::Sender<Order<H>>);
 
 type Responder<T> = oneshot::Sender<Result<T, Error>>;
+type Observer<S> = Box<dyn Fn(Result<&S, &Error>) + Send + Sync>;
 
 enum Order<H: Helper> {
     Publish(H, Arc<H::Table>, Responder<H::Status>),
@@ -31,8 +32,20 @@ enum Order<H: Helper> {
 impl<H: Helper> Supervisor<H> {
     /// Spawns the task, which stays idle until the first table is published.
     pub fn start() -> Self {
+        Self::observed(|_| ())
+    }
+
+    /// Spawns the task like [`Self::start`]. `observer` receives each status and failure, also from background restarts.
+    pub fn observed(observer: impl Fn(Result<&H::Status, &Error>) + Send + Sync + 'static) -> Self {
         let (orders, received) = mpsc::channel(1);
-        let state = State { connection: None, version: 0, delay: RESTART_DELAY, next_check: Instant::now() };
+        let state = State {
+            connection: None,
+            version: 0,
+            delay: RESTART_DELAY,
+            next_check: Instant::now(),
+            observer: Box::new(observer),
+            logged: None,
+        };
         essential::spawn("helper supervisor", state.run(received));
         Self(orders)
     }
@@ -60,11 +73,14 @@ struct State<H: Helper> {
     version: u64,
     delay: Duration,
     next_check: Instant,
+    observer: Observer<H::Status>,
+    /// The error of the last restart, which is not logged again.
+    logged: Option<String>,
 }
 
 impl<H: Helper> State<H> {
     async fn run(mut self, mut orders: mpsc::Receiver<Order<H>>) {
-        let (mut desired, mut standby) = (None, Standby::default());
+        let (mut desired, mut standby) = (None, Standby::new());
         loop {
             tokio::select! {
                 order = orders.recv() => match order {
@@ -77,7 +93,7 @@ impl<H: Helper> State<H> {
                     Some(Order::Stop(control, responder)) => {
                         desired = None;
                         let stopped = super::stop(&control).await;
-                        standby = Standby::default();
+                        standby = Standby::new();
                         drop(responder.send(stopped.and(self.kill().await)));
                     }
                     None => return,
@@ -110,12 +126,20 @@ impl<H: Helper> State<H> {
                 return;
             }
         }
-        if let Err(error) = self.publish(helper, table).await {
+        let failure = self.publish(helper, table).await.err().map(|error| error.to_string());
+        if let Some(error) = failure.as_ref().filter(|_| failure != self.logged) {
             tracing::warn!(%error, "cannot restart the {}; retrying", H::NAME);
         }
+        self.logged = failure;
     }
 
     async fn publish(&mut self, helper: &H, table: &Arc<H::Table>) -> Result<H::Status, Error> {
+        let status = self.connect_and_send(helper, table).await;
+        (self.observer)(status.as_ref());
+        status
+    }
+
+    async fn connect_and_send(&mut self, helper: &H, table: &Arc<H::Table>) -> Result<H::Status, Error> {
         if self.connection.as_ref().is_some_and(|running| helper.matches(running.identity())) {
             let status = self.send_table(table).await;
             if self.connection.is_some() {
@@ -147,6 +171,7 @@ impl<H: Helper> State<H> {
 
     async fn discard(&mut self, error: &Error) {
         tracing::warn!(%error, "{} has exited or is unresponsive", H::NAME);
+        (self.observer)(Err(error));
         if let Err(error) = self.kill().await {
             tracing::warn!(%error, "cannot kill the {}", H::NAME);
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mesh_process::essential;
 use tokio::net::UnixListener;
-use tokio::sync::Notify;
+use tokio::sync::{Mutex, Notify};
 
 use super::{Descriptors, Service, fd_passing};
 use crate::protocol::{Channel, Identity, LIFECYCLE, Lifecycle, LifecycleReply};
@@ -19,7 +19,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 pub struct Control<S> {
     pub service: S,
     pub identity: Identity,
-    pub descriptors: Descriptors,
+    /// The descriptors for a successor. An exit request closes them, so that a draining process blocks no port.
+    pub descriptors: Mutex<Option<Descriptors>>,
     /// The notification of an exit request.
     pub exit: Notify,
 }
@@ -65,14 +66,19 @@ impl<S: Service> Control<S> {
                 channel.send(LIFECYCLE, &LifecycleReply::Hello(self.identity.clone())).await
             }
             Some(Lifecycle::HandOver) => {
+                let descriptors = self.descriptors.lock().await;
+                let Some(descriptors) = &*descriptors else {
+                    return channel.send(LIFECYCLE, &LifecycleReply::Unsupported).await;
+                };
                 self.service.flush().await;
                 channel.send(LIFECYCLE, &LifecycleReply::Sockets).await?;
-                let sent = fd_passing::send(&channel.stream, self.descriptors.each_ref().map(AsFd::as_fd));
+                let sent = fd_passing::send(&channel.stream, descriptors.each_ref().map(AsFd::as_fd));
                 sent.await.map_err(Error::io("hand over the sockets"))
             }
             Some(Lifecycle::Exit) => {
                 let sent = channel.send(LIFECYCLE, &LifecycleReply::Exiting).await;
                 self.exit.notify_one();
+                *self.descriptors.lock().await = None;
                 sent
             }
             None => channel.send(LIFECYCLE, &LifecycleReply::Unsupported).await,

@@ -4,7 +4,7 @@ use mesh_process::essential;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// A shutdown signal. The process waits up to two seconds for all clones to be dropped before it exits, so each piece
+/// A shutdown signal. The process waits a limited time for all clones to be dropped before it exits, so each piece
 /// of pending work holds a clone.
 #[derive(Debug, Clone, Default)]
 pub struct Drain {

@@ -21,6 +21,8 @@ pub struct Sandbox {
     pub memory: u64,
     /// Whether the helper may open outgoing TCP and UDP connections.
     pub connects: bool,
+    /// Whether the helper may call shutdown(2), except on its standard streams. It cannot call recvmsg(2) then.
+    pub half_closes: bool,
     /// Whether the helper may access the entries of the BPF maps that it has already opened.
     pub uses_bpf_maps: bool,
 }
@@ -77,9 +79,12 @@ mod needs_root {
     use std::os::unix::net::{UnixDatagram, UnixStream};
     use std::process::Command;
 
+    use rustix::net::{RecvAncillaryBuffer, RecvFlags, recvmsg};
+
     use super::*;
 
-    const SANDBOX: Sandbox = Sandbox { user: 65_520, memory: 64 << 20, connects: true, uses_bpf_maps: true };
+    const SANDBOX: Sandbox =
+        Sandbox { user: 65_520, memory: 64 << 20, connects: true, half_closes: true, uses_bpf_maps: true };
 
     fn attack(directory: &Path) {
         let (mut journal, _reader) = UnixStream::pair().unwrap();
@@ -95,12 +100,23 @@ mod needs_root {
             ("open a Unix socket", UnixDatagram::unbound().err()),
             ("open a listener", TcpListener::bind("127.0.0.1:0").err()),
             ("listen on a reserved port", rustix::net::listen(&journal, 1).err().map(Into::into)),
-            ("close meshd's log", journal.shutdown(Shutdown::Write).err()),
+            (
+                "close meshd's log",
+                rustix::net::shutdown(io::stderr(), rustix::net::Shutdown::Write).err().map(Into::into),
+            ),
+            ("copy a descriptor", journal.try_clone().err()),
+            (
+                "receive a descriptor",
+                recvmsg(&journal, &mut [], &mut RecvAncillaryBuffer::default(), RecvFlags::DONTWAIT)
+                    .err()
+                    .map(Into::into),
+            ),
             ("reconfigure meshd's log", journal.set_nonblocking(true).err()),
         ] {
             assert_eq!(error.and_then(|error| error.raw_os_error()), Some(nix::libc::ENOSYS), "{name}");
         }
         journal.write_all(b"line").unwrap();
+        journal.shutdown(Shutdown::Write).unwrap();
         UdpSocket::bind("127.0.0.1:0").unwrap();
         std::thread::spawn(rand::random::<u8>).join().unwrap();
     }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use nix::libc::{self, c_int, c_long};
-use seccompiler::SeccompCmpOp::{Eq, MaskedEq};
+use seccompiler::SeccompCmpOp::{Eq, Gt, MaskedEq};
 use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
 };
@@ -27,7 +27,6 @@ const UNCONDITIONAL: &[c_long] = &[
     libc::SYS_read,
     libc::SYS_readv,
     libc::SYS_recvfrom,
-    libc::SYS_recvmsg,
     libc::SYS_sendmsg,
     libc::SYS_sendto,
     libc::SYS_write,
@@ -81,6 +80,11 @@ pub fn restrict(sandbox: &Sandbox) -> seccompiler::Result<()> {
     if sandbox.connects {
         rules.extend([libc::SYS_bind, libc::SYS_connect].map(|call| (call, Vec::new())));
     }
+    // With both calls, a helper could pass itself a copy of its standard error over Tokio's signal socket pair, and
+    // shut down the copy.
+    if !sandbox.half_closes {
+        rules.insert(libc::SYS_recvmsg, Vec::new());
+    }
     // Each condition consists of an argument's index, a comparison and a value.
     let mut allow = |call, conditions: &[(u8, SeccompCmpOp, c_int)]| {
         let conditions = conditions.iter().cloned().map(|(index, comparison, value)| {
@@ -103,6 +107,9 @@ pub fn restrict(sandbox: &Sandbox) -> seccompiler::Result<()> {
                 allow(libc::SYS_socket, &[(0, Eq, family), (1, SOCKET_TYPE, kind), (2, Eq, protocol)])?;
             }
         }
+    }
+    if sandbox.half_closes {
+        allow(libc::SYS_shutdown, &[(0, Gt, libc::STDERR_FILENO)])?;
     }
     if sandbox.uses_bpf_maps {
         for command in BPF_ENTRY_COMMANDS {
