@@ -54,7 +54,7 @@ impl Restriction {
     /// Returns the effect on `edge`, or `None` if its traffic still passes or did not pass before.
     pub fn impact(&self, edge: &MapEdge) -> Option<Impact> {
         let (label, owner) = match (edge.caller.kind.as_str(), edge.target.kind.as_str()) {
-            ("outside", _) => (Label::Clients, &edge.target),
+            ("outside" | "route", _) => (Label::Clients, &edge.target),
             (_, "external" | "other") => (Label::Egress, &edge.caller),
             _ => (Label::Allow, &edge.target),
         };

@@ -22,6 +22,7 @@ pub struct Learned {
 /// count, because the target's node may have denied it.
 pub(crate) fn has_passed(edge: &MapEdge) -> bool {
     edge.traffic.received != 0
+        || edge.traffic.requests.as_ref().is_some_and(|it| it.total > it.failed)
         || edge.traffic.open != 0
         || (edge.traffic.opened != 0 && edge.protocol == "tcp")
 }
@@ -47,8 +48,8 @@ pub fn labels(stack: &str, services: &[String], map: &ServiceMap, window: Option
         let MapEdge { caller, target, .. } = edge;
         let Summary { port, problems, .. } = Summary::of(edge);
         let name = edge_name(edge);
-        if caller.kind == "outside" || caller == target {
-            // No rule is needed. `mesh.allow` restricts neither published ports nor traffic within one service.
+        if matches!(caller.kind.as_str(), "outside" | "route") || caller == target {
+            // No rule is needed. `mesh.allow` does not restrict published ports, routes or traffic within one service.
         } else if target.kind == "other" {
             notes.push(format!(
                 "Not covered: {} has contacted too many destinations to list them all.",

@@ -96,7 +96,7 @@ impl Canvas<'_> {
             (Some(((health, _), Some((update, state)))), _) => (health.max(update), state.to_owned()),
             (Some((tasks, None)), _) => tasks,
             (None, "service") => (Health::Unknown, "removed".to_owned()),
-            (None, "outside") => (Health::Unknown, "clients".to_owned()),
+            (None, "outside" | "route") => (Health::Unknown, "clients".to_owned()),
             (None, "other") => (Health::Unknown, "destinations".to_owned()),
             (None, "container") => (Health::Unknown, "standalone".to_owned()),
             (None, "external") if !party.name.contains('.') => (Health::Unknown, "name".to_owned()),

@@ -292,6 +292,9 @@ async fn explain_arguments(daemon: &Daemon, edge: &MapEdge) -> Result<Option<(St
         ("service", "service" | "external") => {
             (edge.caller.name.as_str(), if edge.port == 0 { 443 } else { edge.port.into() })
         }
+        ("route", "service") if !edge.caller.name.starts_with('*') => {
+            return Ok(Some((EXAMPLE_CLIENT.to_owned(), format!("https://{}", edge.caller.name))));
+        }
         ("outside", "service") => {
             let ports = find_service(daemon, host).await?.endpoint.ports;
             let port = ports

@@ -124,9 +124,9 @@ pub struct MapEdge {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct MapParty {
-    /// The kind of caller or target: `service`, `outside` (all clients of published ports), `container` (all standalone
-    /// containers), `external` (a destination that is not a task), or `other` (all further destinations of a caller
-    /// that has reached its edge limit).
+    /// The kind of caller or target: `service`, `outside` (all clients of published ports), `route` (the clients of
+    /// one route, named `HOST/[PATH]`), `container` (all standalone containers), `external` (a destination that is not
+    /// a task), or `other` (all further destinations of a caller that has reached its edge limit).
     pub kind: String,
     /// The display name. A service uses its own name, and an external destination uses its IPv4 address or its
     /// comma-separated DNS names. All others use their kind in parentheses, such as `(outside)`.

@@ -51,6 +51,12 @@ impl Sampler {
                 if edge.caller == Party::Outside {
                     counts.unanswered = 0;
                 }
+                // The gateway balances each request, so a request is as independent as a connection.
+                if matches!(edge.caller, Party::Route(_)) {
+                    let (requests, failed) = counts.outcomes(true);
+                    counts.opened = requests.saturating_sub(counts.unopened());
+                    counts.failed_connections = failed.saturating_sub(counts.unopened());
+                }
                 totals.entry(((edge, client), version)).or_default().add(&counts);
             }
         }
@@ -84,9 +90,13 @@ impl Sampler {
         fastest.collect()
     }
 
-    /// Returns the number of sources that the service has served in the last hour.
+    /// Returns the number of sources that the service has served in the last hour. A client of several routes counts
+    /// once.
     pub(super) fn source_count(&self) -> usize {
         let served = self.0.values().flatten().filter(|(_, counts)| counts.is_answered(false));
-        served.map(|((source, _), _)| source).collect::<BTreeSet<_>>().len()
+        let sources = served.map(|(((edge, client), _), _)| {
+            ((!matches!(edge.caller, Party::Route(_))).then_some(edge), client)
+        });
+        sources.collect::<BTreeSet<_>>().len()
     }
 }

@@ -35,6 +35,8 @@ pub use history::{EDGES_MAX, EdgeReport, HISTORY_SECS, History, MINUTE_SECS, Rep
 
 /// Time without a response after which a request counts as waiting.
 pub const WAITING_AFTER: Duration = Duration::from_secs(2);
+/// Maximum length of a party's name in bytes. The name of an external destination can list eight DNS names.
+const NAME_MAX: usize = 2048;
 
 /// One end of an [`Edge`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -52,6 +54,8 @@ pub enum Party {
     Other,
     /// The task with this name. An edge from a service to one of its tasks has all the traffic that the task receives.
     Task(String),
+    /// The clients of a route of the gateway. The string is `HOST/[PATH]`, or `*/` for the fallback.
+    Route(String),
 }
 
 impl Party {
@@ -64,7 +68,25 @@ impl Party {
             Self::External(_) => "external",
             Self::Other => "other",
             Self::Task(_) => "task",
+            Self::Route(_) => "route",
         }
+    }
+
+    /// Returns the caller that stands for the clients of `route`. Its slash distinguishes it from all other names.
+    pub fn route(route: &str) -> Self {
+        Self::Route([route, if route.contains('/') { "" } else { "/" }].concat())
+    }
+
+    /// Returns whether a name from an untrusted process is safe to print and to use in a network policy rule.
+    pub fn is_valid(&self) -> bool {
+        let (name, separators): (_, &[u8]) = match self {
+            Self::Service(name) => (name, b"-_"),
+            Self::External(name) | Self::Task(name) => (name, b"-_.,"),
+            Self::Route(name) => (name, b"-_.~*/"),
+            Self::Outside | Self::Container | Self::Other => return true,
+        };
+        (1..=NAME_MAX).contains(&name.len())
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || separators.contains(&byte))
     }
 
     /// Returns the service name, or `None` if this party is not a service.
@@ -78,7 +100,9 @@ impl Party {
 impl fmt::Display for Party {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Service(name) | Self::External(name) | Self::Task(name) => f.write_str(name),
+            Self::Service(name) | Self::External(name) | Self::Task(name) | Self::Route(name) => {
+                f.write_str(name)
+            }
             _ => write!(f, "({})", self.kind()),
         }
     }

@@ -44,9 +44,6 @@ const CONCURRENCY: usize = 64;
 pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of a node's response in bytes.
 const RESPONSE_MAX: usize = 16 << 20;
-/// Maximum length in bytes of a caller or target name in a node's response. The name of an external destination can be
-/// a list of up to eight DNS names.
-const NAME_MAX: usize = 2048;
 
 /// The limit on concurrent cluster-wide queries. It bounds the memory that the nodes' responses occupy.
 static QUERIES: LazyLock<Shares> = LazyLock::new(|| Shares::new(8));
@@ -185,6 +182,7 @@ fn selected_services(
 /// response.
 fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec<String>) -> ServiceMap {
     let observed_seconds = responses.iter().map(|(_, node)| node.report.observed_secs).min().unwrap_or(0);
+    let is_valid = |party: &Party| party.is_valid() && !matches!(party, Party::Task(_));
     let mut edges = BTreeMap::<Edge, EdgeReport>::new();
     for (hostname, NodeTraffic { is_full, lacks_gauges, report, .. }) in responses {
         if lacks_gauges {
@@ -221,16 +219,6 @@ fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec
         warnings,
         ..ServiceMap::default()
     }
-}
-
-/// Returns whether a name from another node is safe to print and to use in a network policy rule.
-fn is_valid(party: &Party) -> bool {
-    let (Party::Service(name) | Party::External(name)) = party else {
-        return !matches!(party, Party::Task(_));
-    };
-    let separators: &[u8] = if party.service().is_some() { b"-_" } else { b"-_.," };
-    (1..=NAME_MAX).contains(&name.len())
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || separators.contains(&byte))
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a rate does not need more than 53 bits")]

@@ -24,7 +24,10 @@ const LABELS: [(&str, &str); 27] = [
          process queried an external name. `malformed`: invalid or unsupported. `limited`: rejected by a concurrency \
          limit.",
     ),
-    ("caller", "The service that opened the connections, `(outside)` or `(container)`."),
+    (
+        "caller",
+        "The service that opened the connections, a route such as `shop.example.com/`, `(outside)` or `(container)`.",
+    ),
     (
         "cause",
         "`missing`, `diverged`, `unreachable`, `unverified` or `failed`. See [Blocked volumes](../operations/volumes.md#blocked-volumes).",
