@@ -55,14 +55,14 @@ fn under_load(lab: &Lab, node: u8, work: impl FnOnce()) -> Vec<Instant> {
 }
 
 /// Waits until the update of `web` has ended, and returns its status.
-fn wait_ended(lab: &Lab) -> Value {
+pub fn wait_ended(lab: &Lab) -> Value {
     lab.wait_up_to(ANALYSIS_TIMEOUT, "the update to end", || {
         let status = lab.cluster("/services/web")["UpdateStatus"].take();
         status["State"].as_str().is_some_and(|state| state.ends_with("completed")).then_some(status)
     })
 }
 
-fn analysis(lab: &Lab) -> String {
+pub fn analysis(lab: &Lab) -> String {
     lab.cluster("/services/web")["UpdateStatus"]["CanaryAnalysis"].as_str().unwrap_or_default().to_owned()
 }
 

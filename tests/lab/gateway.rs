@@ -3,13 +3,24 @@
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Barrier};
+use std::thread;
+use std::time::Instant;
 
+use mesh_api::map::ServiceMap;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
+use crate::failover::StopOnDrop;
 use crate::harness::{CmdOutput, Lab, TIMEOUT, meshctl_stdin, node_name};
+use crate::helpers::{has_exited, pid};
+use crate::ingress::on;
+use crate::traffic::{assert_no_failures, paced};
+
+pub const HOST: &str = "shop.example.com";
+pub const URL: &str = "https://shop.example.com/";
 
 /// Runs curl on the lab's client, and connects to `node` whatever the host of `url` is. curl verifies the certificate
 /// only if `options` contain `--cacert`.
@@ -106,4 +117,85 @@ impl Client {
         self.stream = (!head.is_empty() && !head.contains("connection: close")).then_some(stream);
         Ok((head, String::from_utf8_lossy(&body).into_owned()))
     }
+}
+
+/// Creates the service `web` at [`URL`], whose stop signal ends it at once. Returns the issuer of its certificate.
+pub fn create_web(lab: &Lab, options: &str) -> Authority {
+    let authority = Authority::new();
+    authority.create_secret(lab, "certificate", HOST);
+    lab.must(&format!(
+        "service create -q --name web --label mesh.https={HOST}:80 --label mesh.route.certificate=certificate \
+         --stop-signal SIGKILL --update-order start-first --update-monitor 100ms {options} mesh/whoami:1"
+    ));
+    lab.wait_converged();
+    authority
+}
+
+/// Runs `work` while one keep-alive client for each of `nodes` sends `request` ten times a second. Asserts that no
+/// request fails, and returns the numbers of requests and reconnections.
+pub fn under_load(
+    lab: &Lab,
+    authority: &Authority,
+    nodes: &[u8],
+    request: &str,
+    work: impl FnOnce(),
+) -> (usize, usize) {
+    let (stop, connected) = (AtomicBool::new(false), Barrier::new(nodes.len() + 1));
+    let run = |node| {
+        let mut client = authority.client(on(node, 443), HOST);
+        let load = paced(10, &stop, |turn| {
+            let begun = Instant::now();
+            let sent = client.send(request, if request.starts_with("POST") { "tea" } else { "" });
+            (turn == 0).then(|| connected.wait());
+            sent.map(|_| begun.elapsed()).map_err(|error| format!("n{node}: {error}"))
+        });
+        (load, client.connections - 1)
+    };
+    let (loads, reconnections): (Vec<_>, Vec<_>) = thread::scope(|scope| {
+        let guard = StopOnDrop(&stop);
+        let clients: Vec<_> = nodes.iter().map(|node| scope.spawn(|| lab.client(|| run(*node)))).collect();
+        connected.wait();
+        work();
+        drop(guard);
+        clients.into_iter().map(|client| client.join().unwrap()).unzip()
+    });
+    (assert_no_failures(&loads), reconnections.iter().sum())
+}
+
+#[test]
+fn https_route_survives_update_and_restart_on_every_node() {
+    let lab = Lab::up("gateway", 3);
+    // The delay ensures that each task has requests in flight when it is replaced.
+    let authority = create_web(&lab, "--replicas 2 -e WHOAMI_DELAY=400ms");
+    for (machine, address) in [("n2", "2001:db8::12/64"), ("client", "2001:db8::200/64")] {
+        lab.lab(&["exec", machine, "--", "ip", "address", "add", address, "dev", "eth0", "nodad"]).ok();
+    }
+    let ipv6: SocketAddr = "[2001:db8::12]:443".parse().unwrap();
+    lab.client(|| authority.client(ipv6, HOST).send("GET /", "")).unwrap();
+    let gateways = || [1, 2, 3].map(|node| pid(&lab, node, "gateway").unwrap());
+    let before = gateways();
+
+    let update = || drop(lab.must("service update -q --image mesh/whoami:2 web"));
+    let (done, reconnections) = under_load(&lab, &authority, &[1, 2, 3, 1, 2, 3], "POST /", update);
+    assert_eq!(reconnections, 0);
+    lab.wait("the map to count each request once", || {
+        let map: ServiceMap = serde_json::from_value(lab.api(1, "/mesh/v1/map?since=all")).unwrap();
+        let counts = map.edges.into_iter().map(|it| (it.caller.name, it.traffic.requests.map(|it| it.total)));
+        counts.eq([(format!("{HOST}/"), Some(done as u64 + 1))]).then_some(())
+    });
+
+    // n2 restarts without a manager, so only its gateway has the key.
+    let restart = || {
+        for fault in [["kill", "n1"], ["kill", "n2"], ["start", "n2"]] {
+            lab.fault(&fault);
+        }
+        let connections = || String::from_utf8_lossy(&lab.log(2)).matches("connected to the DNS").count();
+        lab.wait("n2 to apply its saved state", || (connections() == 2).then_some(()));
+        assert!(curl(&lab, 2, URL, &[]).ok().contains("version=2"));
+        lab.fault(&["start", "n1"]);
+    };
+    assert_eq!((under_load(&lab, &authority, &[1, 2, 3], "POST /", restart).1, gateways()), (0, before));
+    lab.wait_state(1, "active");
+    lab.must("service rm web");
+    lab.wait("the gateways to exit", || before.iter().all(has_exited).then_some(()));
 }

@@ -1,4 +1,4 @@
-//! Tests the confinement and the supervision of the DNS and encryption servers.
+//! Tests the confinement and the supervision of the helper processes.
 
 use std::fs;
 use std::net::SocketAddrV4;
@@ -13,11 +13,13 @@ use nix::unistd::Pid;
 
 use crate::dns_client::query;
 use crate::encryption::deploy;
+use crate::gateway::{HOST, URL, wait_served};
 use crate::harness::{Lab, bin, node_name};
 use crate::traffic::whoami;
 
 /// The name, UID and memory limit of each helper.
-const HELPERS: [(&str, u32, u32); 2] = [("dns", 65_531, 1 << 30), ("encryption", 65_533, 512 << 20)];
+const HELPERS: [(&str, u32, u32); 3] =
+    [("dns", 65_531, 1 << 30), ("encryption", 65_533, 512 << 20), ("gateway", 65_529, 1 << 30)];
 /// A DNS record type that only the DNS server answers.
 const TXT: u16 = 16;
 
@@ -26,6 +28,11 @@ pub fn pid(lab: &Lab, node: u8, name: &str) -> Option<Pid> {
     let connect = || UnixStream::connect(format!("/run/mesh/{name}.sock"));
     let socket = lab.inside(Machine::Node(node_name(node)), connect).ok()?;
     Some(Pid::from_raw(getsockopt(&socket, sockopt::PeerCredentials).unwrap().pid()))
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "iterators pass references")]
+pub fn has_exited(pid: &Pid) -> bool {
+    fs::read_link(format!("/proc/{pid}/exe")).is_err()
 }
 
 /// The worker n2 of a lab with an encrypted network.
@@ -39,12 +46,13 @@ struct Worker {
 impl Worker {
     fn new(lab: Lab) -> Self {
         let route = deploy(&lab);
+        lab.must(&format!("service update -d --label-add mesh.https={HOST}:80 web"));
         let own_task = lab.running("web").into_iter().find(|task| task.node == 2).unwrap().id;
         Self { lab, own_task, route }
     }
 
-    /// Waits until both helpers serve and neither is in `replaced`, and returns their process IDs.
-    fn serving(&self, replaced: &[Pid]) -> [Pid; 2] {
+    /// Waits until all helpers serve and none is in `replaced`, and returns their process IDs.
+    fn serving(&self, replaced: &[Pid]) -> [Pid; 3] {
         let Self { lab, own_task, route: (caller, target) } = self;
         let pids = HELPERS.map(|(name, ..)| {
             lab.wait(&format!("a new {name} server"), || {
@@ -57,7 +65,7 @@ impl Worker {
         lab.wait("a DNS answer", || {
             (lab.inside_task(2, own_task, || query("web", TXT)).0 == 0).then_some(())
         });
-        let has_exited = |pid| fs::read_link(format!("/proc/{pid}/exe")).is_err();
+        wait_served(lab, [2], URL);
         lab.wait("the previous helpers to exit", || replaced.iter().all(has_exited).then_some(()));
         pids
     }
@@ -78,7 +86,7 @@ fn every_thread_of_every_helper_is_confined() {
             |text: &str, wanted: &str| text.lines().any(|line| line.split_whitespace().eq(wanted.split(' ')));
         let threads: Vec<_> =
             entries(pid, "task").flat_map(|task| fs::read_to_string(task.join("status"))).collect();
-        assert!(threads.len() >= 3, "{threads:?}");
+        assert!(threads.len() >= if name == "gateway" { 2 } else { 3 }, "{threads:?}");
         for status in &threads {
             assert_eq!(expected.iter().find(|line| !has(status, line)), None, "{name}: {status}");
         }
@@ -113,14 +121,15 @@ fn helpers_survive_meshd_and_are_replaced_after_crash_or_hang() {
     let (lab, mut pids) = (&worker.lab, worker.serving(&[]));
     lab.fault(&["kill", "n2"]);
     assert_eq!(worker.serving(&[]), pids);
-    // The standby process replaces the encryption server while meshd is down.
+    // The standby processes replace the encryption server and the gateway while meshd is down.
     for _ in 0..2 {
         kill(pids[1], Signal::SIGKILL).unwrap();
+        kill(pids[2], Signal::SIGKILL).unwrap();
         pids = worker.serving(&pids[1..]);
     }
     lab.fault(&["start", "n2"]);
     let adoptions = || String::from_utf8_lossy(&lab.log(2)).matches("origin=Adopted").count();
-    lab.wait("meshd to adopt both helpers", || (adoptions() == 2).then_some(()));
+    lab.wait("meshd to adopt all helpers", || (adoptions() == HELPERS.len()).then_some(()));
     assert_eq!(worker.serving(&[]), pids);
 
     // The replacement must not depend on a manager.

@@ -41,6 +41,8 @@ mod failover;
 mod firewall;
 mod flow_budgets;
 mod gateway;
+mod gateway_process;
+mod gateway_updates;
 mod harness;
 mod health;
 mod helpers;

@@ -207,7 +207,7 @@ impl Shop {
         assert_eq!(connected, USED_PAIRS);
     }
 
-    fn query_database(&self, sql: &str) -> u64 {
+    pub fn query_database(&self, sql: &str) -> u64 {
         let answer = self.lab.ctl(&["exec", "shop_db.1", "psql", "-U", "postgres", "-Atc", sql]).ok();
         answer.trim().parse().unwrap()
     }

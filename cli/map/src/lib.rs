@@ -92,6 +92,7 @@ impl Daemon {
         match edge.caller.kind.as_str() {
             _ if edge.port == 0 => return Ok(Vec::new()),
             "service" => wanted.push(("caller", &edge.caller.name)),
+            "route" => wanted.push(("caller", mesh_policy::GATEWAY)),
             "outside" => wanted.push(("kind", "published")),
             _ => wanted.extend([("caller", ""), ("kind", "vip"), ("kind", "direct")]),
         }

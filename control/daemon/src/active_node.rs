@@ -14,6 +14,7 @@ use mesh_agent::saved_state::{SavedState, SavedStateFile};
 use mesh_agent::session::{self, CloseReason, SessionSettings, SessionState};
 use mesh_agent::volume_reporter;
 use mesh_api_server::engine::{Attachments, Engine};
+use mesh_api_server::observe::traffic::gateway::GatewayReader;
 use mesh_api_server::observe::traffic::recorder::TrafficRecorder;
 use mesh_api_server::remote_api::RemoteApi;
 use mesh_api_server::standalone::StandaloneContainers;
@@ -304,6 +305,7 @@ impl ActiveNode {
     /// Stops all components and removes the node's tasks, DNS server and dataplane state.
     pub async fn leave(self: Arc<Self>, config: &Config) {
         self.end(CloseReason::Leave).await;
+        self.network.gateway.close().await;
         self.network.encryption.stop().await;
         self.keys.close().await;
         if let Err(error) = self.network.stop_dns().await {
@@ -315,9 +317,12 @@ impl ActiveNode {
     }
 }
 
-/// Removes every task, stops the DNS and encryption servers, and tears down the dataplane. Errors do not abort the
+/// Removes every task, stops the helper processes, and tears down the dataplane. Errors do not abort the
 /// clean-up. They are logged, except for failures to stop the encryption server or to delete its files.
 pub async fn clear(config: &Config, dataplane: Option<Arc<Dataplane>>) {
+    if let Err(error) = mesh_agent::gateway::stop(&config.run_dir).await {
+        tracing::warn!(%error, "failed to stop the gateway");
+    }
     for runtime in NodeRuntime::used(config) {
         match runtime.config(config).open().await {
             Ok(runtime) => remove_tasks(&*runtime).await,
@@ -420,7 +425,8 @@ async fn start_agent(
     let dataplane = Dataplane::open(dataplane_config(config)).await.map_err(DaemonError::dataplane)?;
     let dataplane = Arc::new(dataplane);
     let reader = dataplane.edge_reader().map_err(DaemonError::dataplane)?;
-    let traffic = reader.map(|reader| TrafficRecorder::new(reader, dns_socket(&config.run_dir)));
+    let gateway = || GatewayReader::new(mesh_agent::gateway::socket(&config.run_dir));
+    let traffic = reader.map(|reader| TrafficRecorder::new(reader, gateway(), dns_socket(&config.run_dir)));
     let encryption = Encryption::start(
         &dataplane,
         &config.run_dir,
@@ -429,7 +435,13 @@ async fn start_agent(
         &config.describer,
         inbox.events(),
     );
-    let network = Network::new(Arc::clone(&dataplane), encryption, &config.run_dir, membership.listen_addr);
+    let network = Network::new(
+        Arc::clone(&dataplane),
+        encryption,
+        &config.run_dir,
+        membership.listen_addr,
+        &config.describer,
+    );
     let runtime = membership.runtime.config(config).open().await;
     let runtime = runtime.map_err(DaemonError::runtime)?;
     mesh_runtime::debug::remove_all(&runtime).await;
@@ -456,6 +468,8 @@ async fn start_agent(
     essential::spawn("image garbage collector", stop.clone().run_until_cancelled_owned(collector.run()));
     if let Some(recorder) = traffic.clone() {
         essential::spawn("traffic recorder", stop.clone().run_until_cancelled_owned(recorder.run()));
+    } else {
+        essential::spawn("gateway limits", stop.clone().run_until_cancelled_owned(gateway().record_limits()));
     }
     let images = Some(Arc::new(image_fetcher));
     agent::start(facts, Arc::clone(&runtime), images, network.clone(), file, inbox, stop).await?;

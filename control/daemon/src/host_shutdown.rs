@@ -52,7 +52,7 @@ pub async fn stop_service_tasks(node: &ActiveNode) {
     within_grace_period(&tasks, done).await;
 }
 
-/// Stops every container that is still running, and then the DNS and encryption servers. Errors are logged. The agent
+/// Stops every container that is still running, and then the helper processes. Errors are logged. The agent
 /// must not be running.
 pub async fn stop_remaining(config: &Config) {
     for runtime in NodeRuntime::used(config) {
@@ -62,6 +62,9 @@ pub async fn stop_remaining(config: &Config) {
                 tracing::warn!(%error, "cannot open the {} runtime to stop its tasks", runtime.as_str());
             }
         }
+    }
+    if let Err(error) = mesh_agent::gateway::stop(&config.run_dir).await {
+        tracing::warn!(%error, "failed to stop the gateway");
     }
     if let Err(error) = stop_dns_server(&dns_socket(&config.run_dir)).await {
         tracing::warn!(%error, "failed to stop the DNS server");

@@ -1,7 +1,7 @@
 //! Entry point of `meshd`, the node daemon. The daemon itself is implemented in the `meshd` library.
 //!
 //! The daemon re-executes this binary to start the helper processes that outlive it: the runtime's helpers
-//! (`mesh-runtime`), the DNS server (`mesh-dns`) and the overlay encryption server (`mesh-encryption`).
+//! (`mesh-runtime`), the DNS server (`mesh-dns`), the encryption server (`mesh-encryption`) and the gateway (`mesh-proxy`).
 
 use std::ffi::OsStr;
 use std::fmt::Display;
@@ -13,6 +13,7 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
 use mesh_encryption::server as encryption_server;
 use mesh_process::essential;
+use mesh_proxy::gateway::server as gateway;
 use meshd::args::{Command, CommandLine, Settings};
 use meshd::config::Config;
 use meshd::{dataplane_command, log, reset, start};
@@ -45,6 +46,11 @@ fn main() -> ExitCode {
         Some(encryption_server::SUBCOMMAND) => {
             start_helper();
             return encryption_server::main(args, mesh_dataplane::open_encryption_device);
+        }
+        Some(gateway::SUBCOMMAND) => {
+            start_helper();
+            mesh_identity::tls::install_crypto_provider();
+            return gateway::main(args);
         }
         _ => {}
     }

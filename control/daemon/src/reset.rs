@@ -33,6 +33,7 @@ const RUN_ENTRIES: &[&str] = &[
     "dns.",
     "docker",
     "encryption.",
+    "gateway.",
     "manager-started",
     "netns",
     "reserved-ports",
@@ -182,6 +183,7 @@ async fn stop_node(config: &Config, failures: &mut Failures) {
             failures.check(&format!("remove the tasks of the {} runtime", runtime.as_str()), Err(error));
         }
     }
+    failures.check("stop the gateway", mesh_agent::gateway::stop(&config.run_dir).await);
     failures.check("stop the DNS server", stop_dns_server(&dns_socket(&config.run_dir)).await);
     encryption::clear(&config.run_dir, &config.describer).await;
     // Skip the dataplane on an unsupported kernel, where meshd cannot have set it up.

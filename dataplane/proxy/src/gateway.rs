@@ -6,6 +6,7 @@
 //! ```
 
 mod auth;
+pub mod client;
 mod clients;
 mod connection;
 mod forwarded;
@@ -14,6 +15,8 @@ pub mod protocol;
 mod request;
 mod response;
 mod routes;
+pub mod server;
+mod sockets;
 mod tls;
 
 use std::sync::atomic::{AtomicBool, Ordering};

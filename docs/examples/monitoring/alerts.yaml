@@ -72,6 +72,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.service }} skipped a run; see meshctl service inspect --pretty"
+      - alert: MeshGatewayDown
+        expr: mesh_gateway_up == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} does not serve the routes; run meshctl doctor"
+      - alert: MeshGatewayDegraded
+        expr: max(mesh_gateway_degraded) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "A route is disabled or its certificate is unusable; run meshctl doctor"
       - alert: MeshVolumeBlocked
         expr: max by (volume, cause) (mesh_volume_blocked) > 0
         for: 2m

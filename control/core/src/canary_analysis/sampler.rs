@@ -54,7 +54,7 @@ impl Sampler {
                 // The gateway balances each request, so a request is as independent as a connection.
                 if matches!(edge.caller, Party::Route(_)) {
                     let (requests, failed) = counts.outcomes(true);
-                    counts.opened = requests.saturating_sub(counts.unopened());
+                    counts.opened = counts.opened.max(requests.saturating_sub(counts.unopened()));
                     counts.failed_connections = failed.saturating_sub(counts.unopened());
                 }
                 totals.entry(((edge, client), version)).or_default().add(&counts);

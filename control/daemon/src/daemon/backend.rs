@@ -25,6 +25,7 @@ use mesh_api_server::observe::traffic::recorder::TrafficRecorder;
 use mesh_api_server::observe::{paths, view};
 use mesh_api_server::standalone::StandaloneContainers;
 use mesh_core::encryption::Stage;
+use mesh_core::engine_info::GatewayStatus;
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::{Health, NodeDescription};
 use mesh_core::store::Store;
@@ -234,6 +235,8 @@ impl ObserveBackend for Daemon {
             .problems
             .extend(unrestored.iter().map(|error| format!("cannot restore a host setting: {error}")));
         report.problems.extend(mesh_process::limits::recent().iter().map(ToString::to_string));
+        let labels = self.inner.config.describer.engine_labels();
+        report.problems.extend(labels.parsed().gateway.iter().flat_map(GatewayStatus::findings));
         let backup_failure = self.member()?.backup_failure.borrow().clone();
         report.problems.extend(backup_failure.map(|error| format!("scheduled backup failed: {error}")));
         match dns_limited {

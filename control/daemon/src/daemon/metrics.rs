@@ -63,6 +63,7 @@ impl Daemon {
         let backups = node.node.filter(|_| node.role == Some(Role::Manager));
         let backups = backups.map(|node| LocalBackups { policy: config.backups.clone(), node });
         NodeMetrics {
+            gateway: config.describer.engine_labels().parsed().gateway.clone(),
             disk: self.disk_space(),
             backed_up_at: backups.map(|backups| backups.newest()),
             is_active: node.state == LocalState::Active,

@@ -255,6 +255,7 @@ impl Agent {
             return;
         }
         self.versions.receive(self.version);
+        self.renderer.gateway.is_restored = false;
         self.rendered = None;
         self.unsaved = true;
         self.role_spec.send_if_modified(|current| {

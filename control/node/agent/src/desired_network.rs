@@ -165,13 +165,8 @@ fn backends(set: &AssignmentSet, facts: &LocalFacts, present: &BTreeMap<u32, End
     }
     let choose = |((service, network), mut tasks): ((ServiceId, NetworkId), Vec<(u32, &EndpointView)>)| {
         keep_best(&mut tasks, |(_, view)| view, set, facts);
-        let service_view = set.services.get(&service);
-        if let Some(service) = service_view {
-            prefer_zone(&mut tasks, |(_, view)| view, service, set, facts);
-        }
-        let canary = service_view.and_then(|service| service.canary);
-        if service_view.is_some_and(|service| service.balancing.prefer_local) && canary.is_none() {
-            prefer(&mut tasks, |(_, view)| view.node == facts.node.id);
+        if let Some(service) = set.services.get(&service) {
+            prefer_near(&mut tasks, |(_, view)| view, service, set, facts);
         }
         ((service, network), tasks.into_iter().map(|(id, _)| id).collect())
     };
@@ -213,6 +208,20 @@ pub(crate) fn prefer_zone<T>(
     let zone = |node: NodeId| set.peers.get(&node)?.zone.as_ref();
     if let Some(own) = zone(facts.node.id).filter(|_| service.balancing.prefers_zone(service.canary)) {
         prefer(tasks, |it| zone(view(it).node) == Some(own));
+    }
+}
+
+/// Keeps only the `tasks` in this node's zone, and then those on this node, as far as the service prefers them.
+pub(crate) fn prefer_near<T>(
+    tasks: &mut Vec<T>,
+    view: fn(&T) -> &EndpointView,
+    service: &ServiceView,
+    set: &AssignmentSet,
+    facts: &LocalFacts,
+) {
+    prefer_zone(tasks, view, service, set, facts);
+    if service.balancing.prefer_local && service.canary.is_none() {
+        prefer(tasks, |it| view(it).node == facts.node.id);
     }
 }
 

@@ -4,6 +4,7 @@
 //! exited, [`flush`] waits for the peers to acknowledge the last data that it sent.
 
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
@@ -116,14 +117,22 @@ pub async fn stop(
     Ok((code, (code == Some(KILLED)).then(|| format!("killed {how}"))))
 }
 
-/// Resets the inbound connections of a withdrawn canary, so that connection pools move to the old version.
-pub async fn reset_connections(netns: &Path) {
+/// Resets the inbound connections of a withdrawn canary, so that connection pools move to the old version. Spares the
+/// connections to the task's address in the `gateway` network, because the gateways close those between two requests.
+pub async fn reset_connections(netns: &Path, gateway: Option<IpAddr>) {
     // The task may close its listener soon, after which its connections cannot be recognised as inbound.
     let before = run_in(netns, Connections::count).await.unwrap_or_default();
     for delay in RESET_DELAYS {
         sleep(delay).await;
         let before = before.clone();
-        let reset = move || before.recount()?.established.iter().try_for_each(Connection::reset);
+        let reset = move || {
+            before
+                .recount()?
+                .established
+                .iter()
+                .filter(|it| Some(it.local_address()) != gateway)
+                .try_for_each(Connection::reset)
+        };
         if let Err(error) = run_in(netns, reset).await
             && netns.exists()
         {

@@ -64,6 +64,7 @@ mod drain;
 mod egress;
 pub mod encryption;
 pub mod facts;
+pub mod gateway;
 mod gateway_network;
 pub mod generic_resources;
 pub mod handle;

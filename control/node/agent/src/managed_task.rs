@@ -188,10 +188,11 @@ impl ManagedTask {
         } else if let Some(prepared) =
             self.run.prepared.as_ref().filter(|_| self.withdrawal.is_none() && has_substitute())
         {
-            let netns = prepared.netns.clone();
+            let (netns, gateway) =
+                (prepared.netns.clone(), self.task.gateway_endpoint().map(|it| it.address));
             self.withdrawal
                 .insert(JoinSet::new())
-                .spawn(async move { drain::reset_connections(&netns).await });
+                .spawn(async move { drain::reset_connections(&netns, gateway).await });
         }
     }
 

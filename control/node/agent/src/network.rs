@@ -1,5 +1,4 @@
-//! The production implementation of the node's network: the dataplane, the DNS server process and the encryption server
-//! process.
+//! The production implementation of the node's network: the dataplane and the helper processes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,6 +16,8 @@ use mesh_helper::{Location, OWN_EXECUTABLE};
 use tokio::sync::Mutex;
 
 use super::encryption::Encryption;
+use super::gateway::Gateway;
+use super::node_description::Describer;
 use super::node_network::{DesiredNetwork, NetworkError, NodeNetwork};
 use super::resolver_config::DNS_PORT;
 
@@ -39,15 +40,23 @@ pub struct Network {
     names_in_kernel: Arc<Mutex<Option<Arc<Table>>>>,
     dns: Arc<Dns>,
     pub encryption: Encryption,
+    pub gateway: Arc<Gateway>,
 }
 
 impl Network {
     /// Creates a handle to this node's dataplane, DNS server and overlay encryption. `run_dir` holds the DNS server's
     /// socket and files. `own` is the address at which this node listens for other nodes.
-    pub fn new(dataplane: Arc<Dataplane>, encryption: Encryption, run_dir: &Path, own: SocketAddr) -> Self {
+    pub fn new(
+        dataplane: Arc<Dataplane>,
+        encryption: Encryption,
+        run_dir: &Path,
+        own: SocketAddr,
+        describer: &Describer,
+    ) -> Self {
         let launch = dns_launch(run_dir, &dataplane, own);
         let dns = Arc::new(Dns { launch, supervisor: Supervisor::start(), published: Mutex::default() });
-        Self { dataplane, names_in_kernel: Arc::default(), dns, encryption }
+        let gateway = Arc::new(Gateway::new(run_dir, dataplane.gateway_netns(), describer));
+        Self { dataplane, names_in_kernel: Arc::default(), dns, encryption, gateway }
     }
 
     /// Stops the DNS server when the node leaves the cluster. Fails if the server cannot be stopped.
@@ -114,12 +123,20 @@ impl Network {
 
 impl NodeNetwork for Network {
     async fn apply(&self, view: &DesiredNetwork) -> Result<BTreeSet<u32>, NetworkError> {
+        // The gateway runs in a namespace of the dataplane, so it stops before a change and starts after it.
+        let gateway = view.gateway.as_ref().filter(|_| view.state.has_gateway());
+        if gateway.is_none() {
+            self.gateway.stop().await;
+        }
         let applied = self.dataplane.apply(view.state.clone()).await;
         let left_out =
             |report: Report| report.left_out.iter().filter_map(|problem| problem.endpoint).collect();
         let made = applied.map(left_out).map_err(|errors| network_error(&errors));
         let is_applied = !matches!(made, Err(NetworkError { endpoints: None, .. }));
         self.encryption.apply(view.encryption.as_ref(), is_applied).await;
+        if let Some(gateway) = gateway {
+            self.gateway.publish(gateway).await;
+        }
         if !is_applied {
             return made;
         }

@@ -22,6 +22,7 @@ use crate::desired_network::desired_state;
 use crate::dns_table::dns_table;
 use crate::encryption::desired::DesiredEncryption;
 use crate::facts::LocalFacts;
+use crate::gateway::desired::GatewayRenderer;
 use crate::node_network::DesiredNetwork;
 
 /// A map from each key to a non-empty set of values.
@@ -43,6 +44,7 @@ pub struct NetworkRenderer {
     /// it to select the nodes for liveness probes, encryption and reachability reports. The copy has no services, and
     /// only one endpoint for each combination of node and network (each key of `locations`).
     pub summary: AssignmentSet,
+    pub gateway: GatewayRenderer,
 }
 
 impl NetworkRenderer {
@@ -105,11 +107,15 @@ impl NetworkRenderer {
                 && changes.networks.is_empty()
                 && has_same_encryption
         };
-        let Some(old_facts) = old_facts.filter(is_local) else {
-            return (None, network(set, &self.summary, facts));
+        let (old_facts, old_gateway) = (old_facts.filter(is_local), self.gateway.desired.clone());
+        self.gateway.render(set, facts, old_facts.as_ref().map(|_| &dirty), &self.endpoints);
+        let gateway = self.gateway.desired.clone();
+        let Some(old_facts) = old_facts else {
+            return (None, DesiredNetwork { gateway, ..network(set, &self.summary, facts) });
         };
         let before = network(&self.slice(&old, &affected, &changes), &old_summary, &old_facts);
-        (Some(before), network(&self.slice(set, &affected, &changes), &self.summary, facts))
+        let after = network(&self.slice(set, &affected, &changes), &self.summary, facts);
+        (Some(DesiredNetwork { gateway: old_gateway, ..before }), DesiredNetwork { gateway, ..after })
     }
 
     /// Returns the assignments in `set` that belong to `services`.
@@ -151,7 +157,7 @@ fn network(set: &AssignmentSet, summary: &AssignmentSet, facts: &LocalFacts) -> 
     (state.probed, state.node) = (whole.probed, whole.node);
     state.sort();
     let encryption = DesiredEncryption::of(summary, &facts.node);
-    DesiredNetwork { state, names: Arc::new(dns_table(set, facts, 0)), encryption }
+    DesiredNetwork { state, names: Arc::new(dns_table(set, facts, 0)), encryption, gateway: None }
 }
 
 /// Returns every DNS name that [`dns_table`] may derive from `set`, each with the service that owns the name. The

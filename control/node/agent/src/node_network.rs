@@ -9,6 +9,7 @@ use mesh_dataplane::desired::DesiredState;
 use mesh_dns::table::Table;
 
 use crate::encryption::desired::DesiredEncryption;
+use crate::gateway::desired::DesiredGateway;
 
 /// The complete desired network configuration of a node.
 #[derive(Debug, Clone, PartialEq)]
@@ -19,16 +20,19 @@ pub struct DesiredNetwork {
     pub names: Arc<Table>,
     /// Encryption settings, if the node encrypts any traffic.
     pub encryption: Option<DesiredEncryption>,
+    /// The configuration of the gateway, if the node runs one.
+    pub gateway: Option<DesiredGateway>,
 }
 
 impl DesiredNetwork {
     /// Applies an incremental update to this network configuration. `old` and `new` are partial configurations that
-    /// describe only the changed services, before and after the change. The encryption settings are always taken from
-    /// `new`.
+    /// describe only the changed services, before and after the change. The encryption settings and the gateway are
+    /// always taken from `new`.
     pub fn replace_part(&mut self, old: &Self, new: Self) {
         self.state.replace_part(&old.state, new.state);
         Arc::make_mut(&mut self.names).apply(old.names.diff(&new.names));
         self.encryption = new.encryption;
+        self.gateway = new.gateway;
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! An *edge* of the map is the traffic from one caller to one port of a target.
 
+pub mod gateway;
 pub mod recorder;
 mod tasks;
 #[cfg(test)]

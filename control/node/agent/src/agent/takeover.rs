@@ -37,6 +37,7 @@ impl Agent {
             tracing::warn!(task = %id, "found a task that is not in the saved state; keeping it until assignments arrive");
         }
         (self.set, self.version) = (saved.set, saved.version);
+        self.renderer.gateway.is_restored = true;
     }
 
     /// Starts managing the task `saved`. `wanted` is the state that the task should reach. If the task already exists

@@ -17,7 +17,7 @@ use crate::samples::{self, BACK, FRONT, HERE, INGRESS, THERE, WEB, address, net}
 #[derive(Default)]
 pub struct Incremental {
     renderer: NetworkRenderer,
-    network: Option<DesiredNetwork>,
+    pub network: Option<DesiredNetwork>,
 }
 
 impl Incremental {
@@ -30,7 +30,9 @@ impl Incremental {
             Some(old) => self.network.as_mut().unwrap().replace_part(&old, new),
             None => self.network = Some(new),
         }
-        assert_eq!(self.network, Some(network(set, set, facts)));
+        let gateway =
+            set.gateway.as_ref().and_then(|_| NetworkRenderer::default().render(set, facts).1.gateway);
+        assert_eq!(self.network, Some(DesiredNetwork { gateway, ..network(set, set, facts) }));
         let reachable = |set| crate::reachability::reachable_down_nodes(set, facts);
         assert_eq!(reachable(&self.renderer.summary), reachable(set));
         names

@@ -26,6 +26,10 @@ pub struct Connections {
 pub struct Connection(Socket);
 
 impl Connection {
+    pub fn local_address(&self) -> std::net::IpAddr {
+        self.0.local.to_canonical()
+    }
+
     /// Returns whether the connection is still established. This is far cheaper than [`Connections::count`], for which
     /// the kernel scans the TCP table of the whole host.
     pub fn is_established(&self) -> io::Result<bool> {

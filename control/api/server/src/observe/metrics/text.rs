@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use mesh_core::engine_info::GatewayStatus;
 use mesh_core::object::{ScheduleStatus, TaskState};
 use mesh_core::time::Timestamp;
 use mesh_dataplane::policy::{PolicyCount, Verdict};
@@ -194,7 +195,7 @@ fn write_edges(to: &mut Families<'_>, edges: &[(Edge, Counts)]) -> fmt::Result {
     tcp.retain(|(_, counts)| counts.response_count() != 0);
     let metric = (
         "mesh_edge_responses",
-        "Number of plain HTTP/1 requests on an edge, by the status class of the response.",
+        "Number of routed or plain HTTP/1 requests on an edge, by the status class of the response.",
     );
     write_edge_counters(to, metric, &tcp, |it| {
         let [one, two, three, four, five] = it.responses;
@@ -208,7 +209,7 @@ fn write_edges(to: &mut Families<'_>, edges: &[(Edge, Counts)]) -> fmt::Result {
         ]
         .map(|(class, count)| (Some(("class", class)), count))
     })?;
-    let help = "Time from the end of a plain HTTP/1 request to the first byte of its response, in seconds.";
+    let help = "Time from the end of a routed or plain HTTP/1 request to the first byte of its response, in seconds.";
     let mut family =
         to.0.encode_descriptor("mesh_edge_response_seconds", help, None, MetricType::Histogram)?;
     for (edge, Counts { latency, latency_micros, .. }) in tcp {
@@ -260,6 +261,15 @@ fn write_node(to: &mut Families<'_>, node: &NodeMetrics) -> fmt::Result {
     to.flag("swarm_node_manager", "Whether this node is a manager.", node.is_manager)?;
     let help = "Whether this node is in a cluster, is unlocked, and is connected to a manager.";
     to.flag("mesh_node_active", help, node.is_active)?;
+    if let Some(status) = &node.gateway {
+        let help =
+            "Whether the gateway has the current routes. Only nodes that should run the gateway report it.";
+        to.flag("mesh_gateway_up", help, matches!(status, GatewayStatus::Serving { .. }))?;
+    }
+    if let Some(GatewayStatus::Serving { problems }) = &node.gateway {
+        let help = "Whether the gateway has a disabled route or an unusable certificate.";
+        to.flag("mesh_gateway_degraded", help, !problems.is_empty())?;
+    }
     if let Some((free, size)) = node.disk {
         let help = "Free space on the file system of meshd's data directory, in bytes.";
         to.one("mesh_disk_free_bytes", help, &ConstGauge::new(free))?;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mesh_core::certificates::{State, Status, statuses};
+use mesh_core::engine_info::GatewayStatus;
 use mesh_core::id::{ClusterId, NodeId};
 use mesh_core::object::{NodeState, ScheduleStatus, Service, TaskState};
 use mesh_core::store::Store;
@@ -42,6 +43,8 @@ pub struct NodeMetrics {
     pub ids: Option<(ClusterId, NodeId)>,
     /// The expiry time of the node's certificate, in seconds since the Unix epoch.
     pub certificate_expires_at: Option<i64>,
+    /// The state of the gateway, if the node should run one.
+    pub gateway: Option<GatewayStatus>,
     /// The free and the total size of the file system that holds the data directory, in bytes.
     pub disk: Option<(u64, u64)>,
     /// The time of the newest cluster backup in this manager's backup directory, in seconds since the Unix epoch.

@@ -1,5 +1,5 @@
-//! Records this node's traffic history for the service map. The dataplane provides the samples, and the DNS server
-//! provides the names of external destinations.
+//! Records this node's traffic history for the service map. The dataplane and the gateway provide the samples, and the
+//! DNS server provides the names of external destinations.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,6 +13,8 @@ use mesh_traffic::{Counts, Edge, History, Party, Sample};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval, timeout};
+
+use super::gateway::GatewayReader;
 
 /// Time between two periodic readings of the eBPF counters. [`TrafficRecorder::read`] also reads them on demand.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,6 +47,7 @@ pub struct Recording<'a> {
 
 struct Recorder {
     reader: EdgeReader,
+    gateway: GatewayReader,
     history: History,
     tasks: History,
     gauges_due: Instant,
@@ -59,11 +62,12 @@ struct Recorder {
 
 impl TrafficRecorder {
     /// Creates an empty history. `dns_socket` is the control socket of the node's DNS server.
-    pub fn new(reader: EdgeReader, dns_socket: PathBuf) -> Self {
+    pub fn new(reader: EdgeReader, gateway: GatewayReader, dns_socket: PathBuf) -> Self {
         let started = (Duration::from_nanos(clock::now().0), Instant::now());
         let history = History::new(started.0.as_secs());
         Self(Arc::new(Mutex::new(Recorder {
             reader,
+            gateway,
             history,
             tasks: History::new(started.0.as_secs()),
             gauges_due: started.1,
@@ -100,8 +104,11 @@ impl TrafficRecorder {
         let Ok((gauges, mut recorder)) = walk.await else { return };
         let gauges = gauges.inspect_err(|error| tracing::warn!(%error, "cannot count the open connections"));
         let has_gauges = gauges.is_ok();
-        let (tasks, mut edges): (Vec<_>, Vec<_>) =
-            gauges.unwrap_or_default().into_iter().partition(is_of_task);
+        let (tasks, mut edges): (Vec<_>, Vec<_>) = gauges
+            .unwrap_or_default()
+            .into_iter()
+            .chain(recorder.gateway.gauges.clone())
+            .partition(is_of_task);
         recorder.resolve_names(&mut edges).await;
         recorder.history.set_gauges(edges);
         recorder.tasks.set_gauges(tasks);
@@ -148,6 +155,7 @@ impl Recorder {
 
     async fn record(&mut self, mut samples: Vec<Sample>) {
         self.resolve_names(&mut samples).await;
+        samples.extend(self.gateway.read().await);
         let now = self.now();
         for sample in samples {
             let history = if is_of_task(&sample) { &mut self.tasks } else { &mut self.history };

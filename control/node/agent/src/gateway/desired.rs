@@ -1,0 +1,158 @@
+//! Computes the gateway's table from the assignments. The cost of a change depends only on the services that it affects.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use mesh_core::assignment::{AssignmentSet, EndpointView, ServiceView};
+use mesh_core::balancing::Method;
+use mesh_core::id::{SecretId, ServiceId};
+use mesh_core::object::{CertificateView, EndpointId, GATEWAY_NETWORK};
+use mesh_policy::Label;
+use mesh_proxy::gateway::protocol::{Backend, Certificate, Role, Secret, Service, Settings, Table};
+use mesh_route::{Host, Routing};
+
+use crate::desired_network::{is_usable, keep_best, prefer_near};
+use crate::facts::LocalFacts;
+use crate::reachability::{has_dead_tunnel, is_lost};
+use crate::weights::weigher;
+
+/// The desired configuration of a node's gateway.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DesiredGateway {
+    /// The HTTP port and the HTTPS port.
+    pub ports: [u16; 2],
+    pub table: Table,
+    /// Whether the assignments come from the saved state, so that the table lacks its certificates and secrets.
+    pub is_restored: bool,
+}
+
+/// The previous table, and the inputs that [`crate::network_renderer`] does not compare.
+#[derive(Default)]
+pub(crate) struct GatewayRenderer {
+    /// The latest result, or `None` if the node runs no gateway.
+    pub desired: Option<DesiredGateway>,
+    /// See [`DesiredGateway::is_restored`].
+    pub is_restored: bool,
+    /// The key of each service in the table.
+    names: BTreeMap<ServiceId, String>,
+    certificates: OrdMap<Host, CertificateView>,
+    /// The available secrets for basic authentication.
+    secrets: BTreeSet<SecretId>,
+    /// The services that use basic authentication.
+    protected: BTreeSet<ServiceId>,
+}
+
+impl GatewayRenderer {
+    /// Updates the result. `changed` lists the services whose inputs have changed since the last call, or is `None` if
+    /// all may have. `endpoints` is an index of the endpoints in `set`.
+    pub fn render(
+        &mut self,
+        set: &AssignmentSet,
+        facts: &LocalFacts,
+        changed: Option<&BTreeSet<ServiceId>>,
+        endpoints: &BTreeMap<ServiceId, BTreeSet<EndpointId>>,
+    ) {
+        let Some(view) = &set.gateway else {
+            *self = Self { is_restored: self.is_restored, ..Self::default() };
+            return;
+        };
+        let all = || self.names.keys().chain(set.services.keys()).copied().collect();
+        let mut changed = changed.filter(|_| self.desired.is_some()).cloned().unwrap_or_else(all);
+        let secrets = view.secrets.values().copied().filter(|id| set.secrets.contains_key(id)).collect();
+        if std::mem::replace(&mut self.secrets, secrets) != self.secrets {
+            changed.extend(&self.protected);
+        }
+        let mut table = self.desired.take().map(|it| it.table).unwrap_or_default();
+        // Remove first, because a new service can have the name of a removed service.
+        for id in &changed {
+            self.names.remove(id).and_then(|name| table.services.remove(&name));
+            self.protected.remove(id);
+        }
+        let present = changed.iter().filter_map(|id| set.services.get_key_value(id));
+        for (id, view) in present.filter(|(_, view)| !view.routing.is_empty()) {
+            self.names.insert(*id, view.name.clone());
+            self.protected.extend(secret_names(view).next().map(|_| *id));
+            let tasks =
+                endpoints.get(id).into_iter().flatten().filter_map(|id| set.endpoints.get(id)).collect();
+            table.services.insert(view.name.clone(), service(set, view, backends(set, facts, view, tasks)));
+        }
+        for change in self.certificates.diff(&set.certificates) {
+            match change {
+                DiffItem::Add(host, view) | DiffItem::Update { new: (host, view), .. } => {
+                    let key = Secret(view.key.expose().to_owned());
+                    table.certificates.insert(host.clone(), Certificate { chain: view.chain.clone(), key })
+                }
+                DiffItem::Remove(host, _) => table.certificates.remove(host),
+            };
+        }
+        self.certificates.clone_from(&set.certificates);
+        table.settings = Settings {
+            https_port: view.https_port,
+            trusted_proxies: view.trusted_proxies.clone(),
+            proxy_protocol: view.proxy_protocol,
+            challenges: set.challenges.clone().into_iter().collect(),
+        };
+        self.desired = Some(DesiredGateway {
+            ports: [view.http_port, view.https_port],
+            table,
+            is_restored: self.is_restored,
+        });
+    }
+}
+
+fn secret_names(view: &ServiceView) -> impl Iterator<Item = &String> {
+    view.routing.routes.iter().filter_map(|route| route.options.basic_auth.as_ref())
+}
+
+fn service(set: &AssignmentSet, view: &ServiceView, backends: Vec<Backend>) -> Service {
+    let secret = |name: &String| {
+        Some((name.clone(), Secret(String::from_utf8_lossy(set.route_secret(name)?.expose()).into_owned())))
+    };
+    Service {
+        routing: Routing::clone(&view.routing),
+        clients: view
+            .clients
+            .iter()
+            .flat_map(|it| &it.lists)
+            .find(|list| list.label == Label::Clients)
+            .cloned(),
+        secrets: secret_names(view).filter_map(secret).collect(),
+        backends,
+        affinity: view.balancing.affinity,
+        // A canary that fails quickly has few requests in flight, and would get more than its share.
+        least_requests: view.balancing.method == Some(Method::LeastConnections) && view.canary.is_none(),
+    }
+}
+
+/// Gives each task its role. The preferred tasks are those that a VIP would use.
+fn backends(
+    set: &AssignmentSet,
+    facts: &LocalFacts,
+    service: &ServiceView,
+    mut tasks: Vec<&EndpointView>,
+) -> Vec<Backend> {
+    tasks.retain(|view| view.network == GATEWAY_NETWORK);
+    let mut healthy: Vec<_> = tasks.iter().copied().filter(|view| is_usable(view, facts)).collect();
+    keep_best(&mut healthy, |view| view, set, facts);
+    let mut near = healthy.clone();
+    prefer_near(&mut near, |view| view, service, set, facts);
+    let weight = weigher(set, &healthy);
+    let mut roles: BTreeMap<_, _> = healthy.iter().map(|view| (view.task, Role::Reserve)).collect();
+    roles.extend(near.iter().map(|view| (view.task, Role::Preferred)));
+    let backend = |view: &EndpointView| {
+        // Omitting an unreachable task makes the gateway stop waiting for its responses.
+        let can_drain = !is_lost(view, facts) && !has_dead_tunnel(view, set, facts);
+        Some(Backend {
+            role: roles.get(&view.task).copied().or(can_drain.then_some(Role::Draining))?,
+            task: view.task_name.clone(),
+            address: view.address,
+            version: view.spec_version,
+            weight: weight(view),
+        })
+    };
+    tasks.into_iter().filter_map(backend).collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,110 @@
+//! The gateway process. It listens in the host's network namespace, and connects to tasks from its own namespace.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::ops::RangeInclusive;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use mesh_helper::protocol::Channel;
+use mesh_helper::server::{Descriptors, Drain, Progress, Sandbox, Service};
+use mesh_helper::{Error, Helper as _, Location};
+use nix::sched::{CloneFlags, setns};
+use tokio::net::TcpListener;
+use tokio::sync::{Mutex, Notify};
+
+pub use super::client::SUBCOMMAND;
+use super::client::{Launch, Reply, Request, merge};
+use super::protocol::{Status, Table, Update};
+use super::{Gateway, sockets};
+
+/// Maximum number of entries of one list in the status, which keeps the reply below the size limit of a frame.
+const ENTRIES_MAX: usize = 512;
+/// Maximum length of a reason in the status, in bytes.
+const REASON_MAX: usize = 512;
+
+/// Runs the gateway until it is stopped. See [`mesh_helper::server::main`].
+pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let listen = |location: &Location| {
+        let bound = sockets::bind(location)?;
+        bound.iter().try_for_each(sockets::listen).map_err(Error::io("listen on the gateway's ports"))?;
+        Ok(bound.map(Into::into))
+    };
+    mesh_helper::server::main::<Server, ()>(arguments, listen, |location, ()| {
+        let Some(path) = &location.netns else { return Ok(()) };
+        let entered = File::open(path).and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNET)?));
+        entered.map_err(Error::file("enter network namespace", path))
+    })
+}
+
+struct Server {
+    gateway: Arc<Gateway>,
+    /// The current table, from which a restarted meshd recovers the keys.
+    table: Mutex<Update>,
+    configured: Arc<Notify>,
+}
+
+impl Service for Server {
+    const SANDBOX: Sandbox =
+        Sandbox { user: 65_529, memory: 1 << 30, connects: true, half_closes: true, uses_bpf_maps: false };
+    const THREADS: RangeInclusive<usize> = 1..=8;
+
+    type Helper = Launch;
+    type Resources = ();
+    type Session = ();
+
+    fn start([http, https]: Descriptors, (): (), drain: &Drain) -> io::Result<Self> {
+        let listeners = (TcpListener::from_std(http.into())?, TcpListener::from_std(https.into())?);
+        let table = Table::default().update(None).into();
+        let server = Self { gateway: Gateway::new(), table, configured: Arc::default() };
+        let (gateway, configured, pending) =
+            (Arc::clone(&server.gateway), Arc::clone(&server.configured), drain.clone());
+        drain.spawn("gateway listeners", async move {
+            // Connections wait in the backlog until the first table arrives. Without routes, they would fail.
+            if pending.until_stopped(configured.notified()).await.is_some() {
+                gateway.serve(listeners.0, listeners.1, pending).await;
+            }
+        });
+        Ok(server)
+    }
+
+    async fn handle(&self, request: Request, (): &mut (), channel: &mut Channel) -> Result<(), Error> {
+        let replies = match request {
+            Request::Configure(version, update) => {
+                let mut table = self.table.lock().await;
+                merge(&mut table, update.clone());
+                let Status { routes, certificates } = self.gateway.configure(update);
+                self.configured.notify_one();
+                vec![Reply::Configured(
+                    version,
+                    Status { routes: bounded(routes), certificates: bounded(certificates) },
+                )]
+            }
+            Request::Report => vec![Reply::Report(self.gateway.report())],
+            Request::Keys => {
+                let Update { services, certificates, .. } = self.table.lock().await.clone();
+                let secrets: BTreeMap<_, _> =
+                    services.into_values().flatten().flat_map(|it| it.secrets).collect();
+                let secrets = secrets.into_iter().map(|(name, secret)| Reply::Secret(name, secret));
+                let certificates =
+                    certificates.into_iter().filter_map(|(host, it)| Some(Reply::Certificate(host, it?)));
+                secrets.chain(certificates).chain([Reply::End]).collect()
+            }
+        };
+        for reply in replies {
+            channel.send(Launch::PROTOCOL, &reply).await?;
+        }
+        Ok(())
+    }
+
+    fn loops(&self) -> &[Progress] {
+        &[]
+    }
+}
+
+fn bounded<K: Ord>(reasons: BTreeMap<K, String>) -> BTreeMap<K, String> {
+    let shorten = |reason: String| reason[..reason.floor_char_boundary(REASON_MAX)].to_owned();
+    reasons.into_iter().take(ENTRIES_MAX).map(|(key, reason)| (key, shorten(reason))).collect()
+}
