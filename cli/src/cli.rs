@@ -9,8 +9,8 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use crate::client::{Client, ContentKind};
 use crate::commands::{
     capture, certificate, completion, container, context, debug, dns, doctor, events, exec, flow, image,
-    info, inspect, lab, login, logs, map, network, node, policy, port_forward, secret_config, service, stack,
-    swarm, system, user, version, vip, volume,
+    info, inspect, lab, login, logs, map, network, node, policy, port_forward, route, secret_config, service,
+    stack, swarm, system, user, version, vip, volume,
 };
 use crate::context::{ContextStore, DEFAULT_CONTEXT};
 use crate::endpoint::{Endpoint, tls_files_in};
@@ -128,6 +128,9 @@ enum Command {
     /// Show the swarm's network policy, or generate a policy from observed traffic
     #[command(subcommand)]
     Policy(policy::Verb),
+    /// Show the HTTP and HTTPS routes
+    #[command(subcommand)]
+    Route(route::Verb),
     /// Find out whether a connection would succeed, and if not, why
     Explain(policy::ExplainArgs),
     /// Diagnose problems with ports, MTU, checksums and clocks between nodes
@@ -266,6 +269,7 @@ async fn request(command: Command, target: &Target, output: &mut Output) -> Resu
         Command::Config(verb) => secret_config::run(ContentKind::Config, verb, &client, output).await,
         Command::Vip(verb) => vip::run(verb, &client, output).await,
         Command::Policy(verb) => policy::run(verb, &client, output).await,
+        Command::Route(verb) => route::run(verb, &client, output).await,
         Command::Map(args) => map::map(&args, &client, output).await,
         Command::Dashboard(args) => map::dashboard(&args, &client, output).await,
         Command::Explain(args) => policy::explain(&args, &client, output).await,

@@ -30,6 +30,7 @@ pub mod node;
 pub mod policy;
 pub mod port_forward;
 mod process;
+pub mod route;
 pub mod secret_config;
 pub mod service;
 pub mod stack;

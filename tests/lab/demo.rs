@@ -19,6 +19,7 @@ fn demo_prints_expected_output_and_cleans_up() {
     assert!(output.status.success(), "{text}\n{errors}");
     for expected in [
         "client 192.0.2.200",
+        "https://web.example.com/ at n3 -> web.",
         "failed=0 tasks=3",
         "non-zero exit (137)",
         "Down",

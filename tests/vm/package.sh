@@ -43,6 +43,7 @@ quick_start_works() {
         node2*) ;;
         *'swarm init'*) quietly "$command --dispatcher-heartbeat 60s" ;;
         node*) quietly "timeout 600 ${command/--name/--health-interval 5m --health-timeout 1m --name}" ;;
+        client*https:*) no_proxy='*' eventually ${command/192.0.2.12/192.0.2.11} ;;
         client*) no_proxy='*' ${command/192.0.2.12/192.0.2.11} | grep client=192.0.2.200: ;;
         *) fail "unknown prompt in the README: $prompt" ;;
         esac

@@ -75,6 +75,7 @@ quick_start_works() {
             eventually on 1 'test "$(meshctl node ls | grep -c Ready)" = 2'
             ;;
         node*) on "${prompt#node}" "timeout 300 ${command/--name/--quiet $slow_health --name} >/dev/null" ;;
+        client*https:*) no_proxy='*' eventually $command ;;
         client*) no_proxy='*' $command | grep client=192.0.2.200: ;;
         *) fail "unknown prompt in the README: $prompt" ;;
         esac

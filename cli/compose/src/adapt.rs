@@ -5,6 +5,7 @@ mod client_paths;
 mod dependencies;
 mod mounts;
 mod networks;
+mod routes;
 mod ship;
 pub mod single_host;
 mod templates;
@@ -30,7 +31,9 @@ pub fn adapt(
     networks::replace_dots(project, stack, warnings)?;
     mounts::adapt(project, warnings)?;
     for (name, service) in &mut project.services {
-        resources(service).map_err(|error| error.under(&format!("services.{name}")))?;
+        resources(service)
+            .and_then(|()| routes::adapt(service))
+            .map_err(|error| error.under(&format!("services.{name}")))?;
     }
     client_paths::adapt(project, stack, context)
 }

@@ -129,7 +129,9 @@ pub fn replace_with_images(file: &mut Fields, stack: &str) -> BTreeMap<String, I
     let (mut images, mut of_builds, mut of_tasks) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
     let source = |secret: &Value| secret["source"].as_str().map(str::to_owned);
     for (name, service) in file.get_mut("services").and_then(Value::as_object_mut).into_iter().flatten() {
-        of_tasks.extend(items(&service["secrets"]).filter_map(source));
+        of_tasks.extend(
+            items(&service["secrets"]).filter_map(source).chain(crate::project::route_secrets(service)),
+        );
         let (image, origin) = image_name(stack, name, service);
         if let Value::Object(service) = service
             && let Some(section) = service.remove("build")

@@ -7,6 +7,9 @@ use crate::notation::publish::{self, ShortForm};
 
 /// Expands a port in Compose's short syntax, such as `8080:80`, into long-syntax mappings.
 pub fn parse_short(text: &str) -> Result<Vec<Value>, ValueError> {
+    if text.ends_with("/https") || text.ends_with("/http") {
+        return Err(ValueError::Rule("a route is a label; write `mesh.https: HOST:PORT` under `labels`"));
+    }
     let ShortForm { address, mut ports } = publish::parse_short(text)?;
     // Sort the ports as strings instead of numbers, to get the same order as the Docker CLI.
     ports.sort_by_key(|port| format!("{}/{}", port.target_port, port.protocol));

@@ -75,5 +75,15 @@ fn contents(services: &Map<String, Value>) -> BTreeSet<(&'static str, String)> {
         let references = lists.filter_map(Value::as_array).flatten();
         references.filter_map(move |it| Some((section, it.get("source").unwrap_or(it).as_str()?.to_owned())))
     };
-    used("secrets").chain(used("configs")).collect()
+    let of_routes = services.values().flat_map(route_secrets).map(|name| ("secrets", name));
+    used("secrets").chain(used("configs")).chain(of_routes).collect()
+}
+
+/// Returns the secrets that the route labels of `service` name.
+pub fn route_secrets(service: &Value) -> impl Iterator<Item = String> {
+    let labels =
+        [&service["labels"], &service["deploy"]["labels"]].into_iter().filter_map(Value::as_object).flatten();
+    labels.filter_map(|(key, value)| {
+        value.as_str().filter(|name| mesh_api::label::names_route_secret(key, name)).map(str::to_owned)
+    })
 }

@@ -96,18 +96,30 @@ fn removed_ports<'a>(
     })
 }
 
-/// Returns whether changing a service from `before` to `after` removes a network or a published port.
+/// Returns whether changing a service from `before` to `after` removes a network, a published port or a route.
 pub fn disconnects(before: &ServiceSpec, after: &ServiceSpec) -> bool {
-    !networks(before).is_subset(&networks(after)) || removed_ports(before, after).next().is_some()
+    !networks(before).is_subset(&networks(after)) || removed_ports(before, after).next().is_some() || {
+        let kept = after.describe_routes();
+        before.describe_routes().iter().any(|it| !kept.contains(it))
+    }
 }
 
-/// Returns the effect on `edge` if the change from `before` to `after` removes its published port, or the last network
-/// that its two services share.
+/// Returns the effect on `edge` if the change from `before` to `after` removes its published port or route, or the last
+/// network that its two services share.
 pub fn disconnection(before: &Specs, after: &Specs, edge: &MapEdge) -> Option<Impact> {
     let (old, new) = (before.get(&edge.target.name)?, after.get(&edge.target.name)?);
     let is_cut = if edge.caller.kind == "outside" {
         removed_ports(old, new)
             .any(|port| port.target_port == u32::from(edge.port) && port.protocol == edge.protocol)
+    } else if edge.caller.kind == "route" {
+        let (host, path) =
+            edge.caller.name.split_at(edge.caller.name.find('/').unwrap_or(edge.caller.name.len()));
+        let serves = |spec: &ServiceSpec| {
+            let routing = spec.routing();
+            routing.routes.iter().any(|it| it.host.as_str() == host && it.path.strip(path).is_some())
+                || (host == "*" && routing.fallback.is_some())
+        };
+        serves(old) && !serves(new) && !after.values().any(serves)
     } else {
         let shares = |specs: &Specs, target| {
             Some(!networks(specs.get(&edge.caller.name)?).is_disjoint(&networks(target)))

@@ -29,17 +29,22 @@ pub enum Verb {
 #[derive(Debug, Args)]
 #[command(
     after_help = "Checks DNS, the network, the backends, the path between the nodes, network policy and the \
-                        listening socket. Exits with status 1 at the first check that fails.\n\nExamples:\n  \
+                        listening socket. For a URL, also checks the gateways, the route and the certificate. Exits \
+                        with status 1 at the first check that fails.\n\nExamples:\n  \
+                        meshctl explain https://shop.example.com/cart\n  \
+                        meshctl explain 203.0.113.7 https://shop.example.com/admin\n  \
                         meshctl explain app db:5432\n  meshctl explain app api.example.com:443\n  \
                         meshctl explain 203.0.113.7 web:8080\n  meshctl explain app.1 10.0.1.9:53/udp"
 )]
 pub struct ExplainArgs {
-    /// Source of the connection: a service, a task, or the IPv4 address of a task or external client
+    /// Source of the connection: a service, a task, or the IPv4 address of a task or external client. A URL needs no
+    /// source
+    #[arg(value_name = "SOURCE|URL")]
     source: String,
     /// Destination name or address, with a port. If the source is an external client, specify a service or node and a
     /// published port
-    #[arg(value_name = "TARGET:PORT")]
-    target: String,
+    #[arg(value_name = "TARGET:PORT|URL")]
+    target: Option<String>,
     /// Print the checks as JSON
     #[arg(long, value_name = "FORMAT", value_parser = ["json"])]
     format: Option<String>,
@@ -87,7 +92,15 @@ async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> Result<(
 /// Runs `meshctl explain`, which checks whether a connection would succeed, and prints the result of each check. Fails
 /// if any check fails.
 pub async fn explain(args: &ExplainArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let (source, target) = (percent_encode(&args.source), percent_encode(&args.target));
+    let (source, target) = match &args.target {
+        Some(target) => (percent_encode(&args.source), percent_encode(target)),
+        None if args.source.contains("://") => (percent_encode(""), percent_encode(&args.source)),
+        None => {
+            return Err(CliError::Usage(
+                "specify SOURCE TARGET:PORT, or a URL such as https://HOST/PATH".to_owned(),
+            ));
+        }
+    };
     let checks: Vec<ConnectionCheck> =
         match client.http().get(&format!("/mesh/v1/explain?source={source}&target={target}")).await {
             Err(CliError::Daemon { status: 400, message }) => return Err(CliError::Usage(message)),
@@ -96,13 +109,18 @@ pub async fn explain(args: &ExplainArgs, client: &Client, output: &mut Output) -
     if args.format.is_some() {
         output.json(&serde_json::to_value(&checks).map_err(|error| CliError::Output(error.into()))?)?;
     } else {
+        let width = checks.iter().map(|it| it.check.len()).fold(9, usize::max);
         for ConnectionCheck { check, passed, detail, fix } in &checks {
             output.line(&printable(&format!(
-                "{:<7} {check:<9} {detail}",
-                if *passed { "ok" } else { "FAILED" }
+                "{:<7} {check:<width$} {detail}",
+                match (passed, fix.is_empty()) {
+                    (true, true) => "ok",
+                    (true, false) => "note",
+                    (false, _) => "FAILED",
+                }
             )))?;
             if !fix.is_empty() {
-                output.line(&printable(&format!("{:<7} {:<9} {fix}", "", "fix:")))?;
+                output.line(&printable(&format!("{:<7} {:<width$} {fix}", "", "fix:")))?;
             }
         }
     }

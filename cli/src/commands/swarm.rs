@@ -4,6 +4,7 @@ mod acme;
 mod backup;
 mod ca;
 mod encryption;
+mod gateway;
 mod init;
 mod join;
 mod join_token;

@@ -44,6 +44,7 @@ pub mod policy;
 pub mod port;
 mod refusal;
 pub mod roles;
+pub mod routes;
 pub mod runtime_support;
 mod schedule;
 pub mod secret;

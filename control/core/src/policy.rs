@@ -12,6 +12,7 @@ use crate::label::{self, CLIENTS, LOOPBACK_PORTS, Labels, POLICY_LABELS, Service
 use crate::object::Service;
 use crate::port::Protocol;
 use crate::refusal::Refusal;
+use crate::routes::access;
 use crate::spec::ServiceSpec;
 use crate::store::Store;
 
@@ -76,6 +77,9 @@ pub(crate) fn validate(spec: &ServiceSpec) -> Result<(), Refusal> {
         };
         for rule in rules.iter().filter(|_| label == Label::Clients) {
             let Some(range) = rule.ports else { continue };
+            if spec.routing().ports().any(|port| range.contains(port, false)) {
+                continue;
+            }
             let ports = || spec.endpoint.ports.iter().map(|port| (port, port.protocol == Protocol::Udp));
             let is_published = |(port, udp): &(&crate::port::PublishedPort, bool)| {
                 port.published.is_some_and(|published| range.contains(published.get(), *udp))
@@ -86,6 +90,12 @@ pub(crate) fn validate(spec: &ServiceSpec) -> Result<(), Refusal> {
                 let reason =
                     format!("rule {rule} names a published port; use the task's own port, {}", port.target);
                 return invalid(label.key(), reason);
+            }
+            if let Some(port) = spec.routing().ports().next().filter(|_| spec.endpoint.ports.is_empty()) {
+                return invalid(
+                    label.key(),
+                    format!("rule {rule} matches no route; use the task's own port, {port}"),
+                );
             }
         }
     }
@@ -125,7 +135,8 @@ fn omitted(current: &ServiceSpec, wanted: &Labels) -> Labels {
 /// Removes the value [`UNSET`] from the policy labels.
 pub(crate) fn remove_unset(spec: &mut ServiceSpec) {
     spec.labels.edit(|labels| {
-        labels.retain(|key, value| value.as_str() != UNSET || !POLICY_LABELS.contains(&key.as_str()));
+        let can_unset = |key: &str| POLICY_LABELS.contains(&key) || label::route_option(key).is_some();
+        labels.retain(|key, value| value.as_str() != UNSET || !can_unset(key));
     });
     loopback::remove_unset(spec);
 }
@@ -141,6 +152,7 @@ pub(crate) fn keep_in_update(service: &Service, wanted: &mut ServiceSpec) -> Res
         );
         return Err(Refusal::invalid(format!("label {}", label::ALLOW), reason));
     }
+    access::keep_in_update(&service.spec, wanted)?;
     keep_omitted(&loopback::with_dropped_ports(service), wanted)
 }
 
@@ -172,6 +184,7 @@ pub(crate) fn keep_in_rollback(
 ) -> Result<ServiceSpec, Refusal> {
     let mut spec = previous.clone();
     spec.labels.extend(POLICY_LABELS.map(|key| (key.to_owned(), value_or_unset(current, key).to_owned())));
+    access::keep_in_rollback(current, &mut spec);
     keep_omitted(current, &mut spec)?;
     if spec.task.container.options.host_network {
         validate(&spec)?;
@@ -192,15 +205,17 @@ pub fn kept_labels(updated: &ServiceSpec, wanted: &Labels) -> Vec<String> {
              `meshctl service update --label-rm {key} {name}`"
         )
     };
+    let of_routes = access::restrictions(updated).filter(|(key, _)| !wanted.contains_key(*key));
     omitted(updated, wanted)
         .into_iter()
+        .chain(of_routes.map(|(key, value)| (key.clone(), value.clone())))
         .map(describe)
         .chain(loopback::describe_kept(updated, wanted))
         .collect()
 }
 
 /// Checks a deployment that has changed the store from `before` to `after`, and has given a service the spec `planned`
-/// for a request with the labels `wanted`. Fails if the service takes a restricted published port over from another
+/// for a request with the labels `wanted`. Fails if the service takes a restricted port or route over from another
 /// service, for example by a new name, and neither restricts nor explicitly opens it.
 pub fn check_port_takeover(
     before: &Store,
@@ -208,6 +223,7 @@ pub fn check_port_takeover(
     planned: &ServiceSpec,
     wanted: &Labels,
 ) -> Result<(), Refusal> {
+    access::check_takeover(before, planned, wanted)?;
     for port in &planned.endpoint.ports {
         let Some(number) = port.published else { continue };
         let publishes = |service: &Service| {
@@ -261,5 +277,12 @@ pub fn rollback_warnings(service: &Service) -> Vec<String> {
         )
     });
     let loopback = loopback.map(|kept| format!("warning: {kept}"));
-    POLICY_LABELS.into_iter().filter_map(warning).chain(loopback).collect()
+    let mut of_routes = Vec::new();
+    if let Some(previous) = service.previous_spec.as_deref() {
+        let mut restored = previous.clone();
+        access::keep_in_rollback(&service.spec, &mut restored);
+        let kept = restored.labels.iter().filter(|(key, value)| previous.labels.get(*key) != Some(value));
+        of_routes.extend(kept.map(|(key, value)| format!("warning: the rollback keeps {key}={value:?}")));
+    }
+    POLICY_LABELS.into_iter().filter_map(warning).chain(loopback).chain(of_routes).collect()
 }

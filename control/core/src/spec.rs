@@ -24,15 +24,17 @@ mod task_spec;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use mesh_route::{Route, Routing};
 use minicbor::{Decode, Encode};
 
 use crate::id::NetworkId;
 use crate::label::{self, ClusterValues, NetworkValues, NodeValues, Parsed, ServiceValues};
 use crate::name::Name;
-use crate::port::PublishedPort;
+use crate::port::{Port, Protocol, PublishedPort};
 use crate::secret::SecretString;
 
 pub use crate::label::{Device, IngressReply, Labels, Seccomp};
@@ -86,8 +88,17 @@ pub struct ServiceSpec {
 
 impl ServiceSpec {
     /// Returns the traffic that the gateway sends to the service.
-    pub fn routing(&self) -> &std::sync::Arc<mesh_route::Routing> {
+    pub fn routing(&self) -> &Arc<Routing> {
         &self.labels.parsed().routes.routing
+    }
+
+    /// Returns the route with the host and path of `other`.
+    pub(crate) fn route_like(&self, other: &Route) -> Option<&Route> {
+        self.routing().routes.iter().find(|it| it.host == other.host && it.path == other.path)
+    }
+
+    pub(crate) fn publishes_tcp(&self, port: u16) -> bool {
+        self.endpoint.ports.iter().any(|it| (it.published, it.protocol) == (Port::new(port), Protocol::Tcp))
     }
 
     /// Returns whether the service has a route or is the fallback.

@@ -20,6 +20,8 @@ needs a later [cluster version](../operations/upgrade.md).
 
 Changing a container label replaces the service's tasks. meshd ignores `mesh.*` labels in images.
 
+The key of a [route option](../guides/https.md#options) may end with `@HOST[/PATH]`, which limits it to that route.
+
 If another release has stored a value that meshd cannot parse, the label never opens access. For example, an invalid
 `mesh.allow` allows nothing. `meshctl doctor` reports the label and the value that applies instead, and the next update
 of the object must correct it.";

@@ -7,6 +7,7 @@ use mesh_api::label::{OWN_NAMES, START_GRACE, UNTIL_EXIT, is_name};
 use mesh_template::Budget;
 use serde_json::Value;
 
+use super::routes::is_public;
 use super::templates;
 use crate::ComposeError;
 use crate::model::{Project, Service};
@@ -84,10 +85,10 @@ pub fn warn(project: &Project, written: &Value, warnings: &mut Vec<ComposeError>
 }
 
 /// Returns whether the service may stay finished. A job and a service with a `deploy` section restart as in Swarm.
-/// By default, so does a service with published ports, because its exit is an outage.
+/// By default, so does a service with published ports or routes, because its exit is an outage.
 fn has_compose_restart(service: &Service, written: &Value) -> bool {
     written.get("deploy").is_none()
-        && (service.ports.is_empty() || !service.restart.is_empty())
+        && (!is_public(service) || !service.restart.is_empty())
         && service.deploy.mode.is_empty()
         && !matches!(service.restart.as_str(), "always" | "unless-stopped")
 }
@@ -116,7 +117,7 @@ fn set_own_names(name: &str, service: &mut Service, owners: &BTreeMap<String, us
 /// Returns a warning if a service with published ports seems to listen at one of its names. A task receives those ports
 /// at its address in the ingress network, which has no name.
 fn warn_about_listener(name: &str, service: &Service) -> Option<ComposeError> {
-    service.ports.first()?;
+    is_public(service).then_some(())?;
     let command = [service.entrypoint.as_deref().unwrap_or_default(), &service.command].concat().join(" ");
     let variables =
         service.environment.iter().filter_map(|(key, value)| Some(format!("{key}={}", value.as_ref()?)));

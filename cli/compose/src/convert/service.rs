@@ -8,7 +8,7 @@ use mesh_api::engine::container_spec::{
 };
 use mesh_api::engine::content::{ConfigReference, SecretReference};
 use mesh_api::engine::service::{ServiceSpec, TaskSpec};
-use mesh_api::label::{DEPENDS_ON, LOOPBACK_PORTS};
+use mesh_api::label::{DEPENDS_ON, LOOPBACK_PORTS, names_route_secret};
 use serde_json::json;
 
 use super::{IMAGE_LABEL, Names, content, mount, network, policy};
@@ -41,6 +41,11 @@ pub fn spec(
     });
     append(&mut labels, DEPENDS_ON, dependencies);
     append(&mut labels, LOOPBACK_PORTS, policy::loopback_ports(service).map_err(at("ports"))?);
+    for (_, name) in labels.iter_mut().filter(|(key, value)| names_route_secret(key, value)) {
+        if let Some(secret) = names.project.secrets.get(name) {
+            *name = names.scoped(name, &secret.name);
+        }
+    }
     let log_driver =
         |logging: &Logging| LogDriver { name: logging.driver.clone(), options: logging.options.clone() };
     Ok(ServiceSpec {

@@ -21,6 +21,7 @@ fn only_service_without_deploy_section_stays_finished() {
         ("@mem_limit: 1g", Some("on-failure"), true, true),
         ("@restart: 'no'", Some("none"), true, true),
         ("@ports: [80]", None, false, true),
+        ("@labels: {mesh.https: 'a:80'}", None, false, true),
         ("@restart: always", Some("any"), false, true),
         ("@deploy: {replicas: 1}", None, false, true),
         ("@deploy: {update_config: {order: start-first}}", None, false, false),

@@ -49,7 +49,8 @@ pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
         .ports
         .iter()
         .map(|it| format!("{} → {}/{}", it.published_port, it.target_port, it.protocol));
-    let ports = Some(ports.collect::<Vec<_>>().join(", ")).filter(|ports| !ports.is_empty());
+    let ports = Some(ports.chain(service.spec.describe_routes()).collect::<Vec<_>>().join(", "))
+        .filter(|ports| !ports.is_empty());
     let mut update = html! {};
     if let Some(status) = &service.update_status {
         let map: ServiceMap = daemon.get(&query.service_map_path()).await?;

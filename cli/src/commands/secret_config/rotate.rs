@@ -87,6 +87,16 @@ struct Replacement {
 }
 
 impl Replacement {
+    /// Makes the routes of `spec` use the new version of the secret. Returns whether `spec` changed.
+    fn replace_in_routes(&self, spec: &mut ServiceSpec) -> bool {
+        let mut found = false;
+        for name in spec.route_secrets().filter(|name| split_version(name).0 == split_version(&self.name).0) {
+            name.clone_from(&self.name);
+            found = true;
+        }
+        found
+    }
+
     /// Updates `spec` to use the new version of the secret or config instead of any older version. Returns whether
     /// `spec` changed.
     fn replace<R: ContentReference>(&self, spec: &mut ServiceSpec) -> bool {
@@ -114,7 +124,9 @@ async fn roll_out(
     for service in client.services(&Filters::default()).await? {
         let mut spec = service.spec.clone();
         let replaced = match kind {
-            ContentKind::Secret => new.replace::<SecretReference>(&mut spec),
+            ContentKind::Secret => {
+                new.replace::<SecretReference>(&mut spec) | new.replace_in_routes(&mut spec)
+            }
             ContentKind::Config => new.replace::<ConfigReference>(&mut spec),
         };
         if !replaced {

@@ -3,6 +3,7 @@
 
 use mesh_api::engine::service::ServiceSpec;
 
+use crate::client::ContentKind;
 use crate::commands::service::flags::secret_config::ContentReference;
 
 /// Splits a name into its base name and version number. `key.v2` yields `("key", 2)`, and `key` yields `("key", 1)`.
@@ -22,7 +23,12 @@ pub fn find_downgrades<R: ContentReference>(
     present: &mut ServiceSpec,
 ) -> Vec<(String, String)> {
     let names = |spec: &mut ServiceSpec| -> Vec<String> {
-        R::list(spec).iter().flatten().map(|reference| reference.name().to_owned()).collect()
+        let mut names: Vec<_> =
+            R::list(spec).iter().flatten().map(|reference| reference.name().to_owned()).collect();
+        if matches!(R::KIND, ContentKind::Secret) {
+            names.extend(spec.route_secrets().map(|name| name.clone()));
+        }
+        names
     };
     let (wanted, present) = (names(wanted), names(present));
     let later = |name: &String| {

@@ -9,6 +9,7 @@ mod generic_resource;
 pub mod health;
 pub mod lists;
 pub mod policy;
+mod publish;
 mod resources;
 mod restart;
 pub mod scale;

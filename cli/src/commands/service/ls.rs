@@ -119,7 +119,11 @@ fn replicas(service: &Service) -> String {
 fn ports_column(service: &Service) -> String {
     let (private, public): (Vec<_>, Vec<_>) =
         service.endpoint.ports.iter().cloned().partition(|port| service.spec.is_loopback_only(port));
-    let parts = [ports(&public), ports(&private).replace('*', "127.0.0.1")];
+    let parts = [
+        service.spec.describe_routes().join(", "),
+        ports(&public),
+        ports(&private).replace('*', "127.0.0.1"),
+    ];
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
 }
 

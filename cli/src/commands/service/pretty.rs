@@ -44,6 +44,7 @@ pub fn pretty(service: &Service, networks: &BTreeMap<String, String>, now: Times
     page.log_driver(task.log_driver.as_ref());
     page.resources(task);
     page.endpoint(task, &service.endpoint, networks);
+    page.section("Routes:", service.spec.describe_routes().iter().map(|route| format!(" {route}")));
     page.0
 }
 

@@ -3,7 +3,7 @@
 use clap::Args;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::ServiceSpec;
-use mesh_api::label::{KEPT_LABELS, UNSET};
+use mesh_api::label::{KEPT_LABELS, UNSET, is_access_option};
 
 use super::flags::container_lists::{ContainerListAddFlags, ContainerListRmFlags};
 use super::flags::lists::{ListAddFlags, ListRmFlags, NetworkIds};
@@ -21,7 +21,7 @@ use crate::parse::shell_words::ShellWords;
 /// Arguments of `meshctl service update`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl service update --replicas 5 web\n  meshctl service update --image mesh/whoami:2 --update-order start-first web\n  meshctl service update --publish-add 8081:80 --label-add tier=front web\n  meshctl service update --publish-rm 80 web\n  meshctl service update --allow-from-add app:5432 db"
+    after_help = "Examples:\n  meshctl service update --replicas 5 web\n  meshctl service update --image mesh/whoami:2 --update-order start-first web\n  meshctl service update --publish-add 8081:80 --label-add tier=front web\n  meshctl service update --publish-rm 80 web\n  meshctl service update --publish-add shop.example.com:80/https web\n  meshctl service update --allow-from-add app:5432 db"
 )]
 pub struct UpdateArgs {
     /// Service name or ID
@@ -110,11 +110,11 @@ fn apply(args: &UpdateArgs, spec: &mut ServiceSpec, networks: &NetworkIds) -> Re
     args.spec.apply(spec)?;
     args.container_lists_removed.apply(spec);
     args.container_lists_added.apply(spec);
-    args.lists_removed.apply(spec, networks);
+    args.lists_removed.apply(spec, networks)?;
     args.lists_added.apply(spec, networks)?;
     args.policy.apply(spec)?;
     // The daemon keeps a policy label that is merely missing, so `--label-rm` has to request the removal.
-    for key in KEPT_LABELS.into_iter().filter(|key| before.contains_key(*key)) {
+    for key in before.keys().filter(|key| KEPT_LABELS.contains(&key.as_str()) || is_access_option(key)) {
         spec.labels.entry(key.to_owned()).or_insert_with(|| UNSET.to_owned());
     }
     Ok(())
@@ -159,6 +159,25 @@ mod tests {
         apply(&line.args, &mut spec, &NetworkIds::new()).unwrap();
         assert_eq!(spec.labels["mesh.allow"], UNSET);
         assert_eq!(spec.labels["mesh.egress"], "none");
+    }
+
+    #[test]
+    fn publish_flags_edit_route_labels() {
+        let mut spec = changed(
+            "--publish-add a.test:80/https --publish-add B.test/http/:81/https --publish-add a.test:80/http",
+        );
+        assert_eq!(spec.describe_routes(), ["a.test->80/http+https", "b.test/http->81/https"]);
+        let mut update = |flag: &str| {
+            let line = Line::try_parse_from(["update", flag, "web"]).unwrap();
+            apply(&line.args, &mut spec, &NetworkIds::new()).ok().map(|()| spec.describe_routes().join(" "))
+        };
+        for missed in ["b.test/https", "a.test:81/https", "81"] {
+            assert_eq!(update(&format!("--publish-rm={missed}")), None);
+        }
+        update("--publish-rm=a.test:80/http").unwrap();
+        update("--publish-rm=b.test/http/https").unwrap();
+        assert_eq!(update("--publish-add=a.test:90/https").unwrap(), "a.test->90/https");
+        assert!(try_changed("--publish-add a.test:80").unwrap_err().contains("HOST[/PATH]:PORT/https"));
     }
 
     #[test]

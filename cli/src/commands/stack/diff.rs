@@ -56,6 +56,7 @@ pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Resul
     for service in &plan.services {
         let Some(current) = &service.current else {
             lines.push(format!("+ service {}", service.spec.name));
+            lines.extend(service.spec.describe_routes().iter().map(|route| format!("    route {route}")));
             continue;
         };
         if let Some(effect) = describe_effect(service) {

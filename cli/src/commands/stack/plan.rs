@@ -242,6 +242,7 @@ impl Deployment {
         rename::<SecretReference>(secrets, &plan.secrets, services);
         rename::<ConfigReference>(configs, &plan.configs, services);
         for (spec, planned) in services.iter_mut().zip(&plan.services) {
+            spec.adopt_route_secrets(&plan.secrets);
             if planned.is_failed_job {
                 spec.task_template.force_update = increment("ForceUpdate", spec.task_template.force_update)?;
             }

@@ -40,6 +40,8 @@ pub struct SettingFlags {
     /// new swarm: allow]
     #[arg(long, value_name = "MODE", value_parser = ["allow", "audit", "deny"])]
     policy: Option<String>,
+    #[command(flatten)]
+    gateway: super::gateway::GatewayFlags,
     /// Validity period for node certificates (ns|us|ms|s|m|h) [default for a new swarm: 2160h]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     cert_expiry: Option<i64>,
@@ -105,6 +107,7 @@ impl SettingFlags {
         if self.autolock.is_some() {
             spec.encryption_config.auto_lock_managers = self.autolock;
         }
+        self.gateway.apply(&mut spec.labels);
         if let Some(expiry) = self.cert_expiry {
             spec.ca_config.node_cert_expiry = expiry;
         }

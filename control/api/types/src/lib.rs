@@ -29,6 +29,7 @@ pub mod human;
 pub mod map;
 pub mod mesh;
 pub mod policy;
+pub mod route;
 pub mod user;
 
 pub use mesh_labels as label;

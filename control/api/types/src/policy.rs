@@ -46,14 +46,15 @@ pub struct PolicyRule {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ConnectionCheck {
-    /// The name of the check: `dns`, `network`, `backends`, `path`, `policy` or `listener`.
+    /// The name of the check: `dns`, `network`, `backends`, `path`, `policy` or `listener`. A URL also has
+    /// `gateway`, `route` and `certificate`.
     pub check: String,
     /// Whether the check passed.
     pub passed: bool,
     /// The finding, as human-readable text.
     pub detail: String,
-    /// A suggested command or configuration change that fixes or diagnoses a failed check. Empty if the check passed or
-    /// there is no suggestion.
+    /// A suggested command or configuration change that fixes or diagnoses a failed check. For a check that passed, it
+    /// is advice about something that may still stop some clients.
     #[serde(skip_serializing_if = "blank")]
     pub fix: String,
 }

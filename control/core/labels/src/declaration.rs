@@ -2,6 +2,9 @@
 
 use crate::value::{Labels, Value, ValueError};
 
+/// Prefix of the reserved keys.
+pub(crate) const PREFIX: &str = "mesh.";
+
 /// Declares the labels of one [`Scope`], and a struct with one field for each label.
 ///
 /// The doc comment of an entry is the label's description in the reference. The entry has these properties:
@@ -163,7 +166,7 @@ pub trait Declared: FromLabels {
 
 /// Splits the key of a route option into the declared key and the route after `@`. Returns `None` for other keys.
 pub fn route_option(key: &str) -> Option<(&str, Option<&str>)> {
-    key.strip_prefix("mesh.")?.strip_prefix("route.")?;
+    key.strip_prefix(PREFIX)?.strip_prefix("route.")?;
     Some(key.split_once('@').map_or((key, None), |(option, route)| (option, Some(route))))
 }
 

@@ -9,13 +9,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::cluster::{ClusterValues, ContentValues, NetworkValues, NodeValues, VolumeValues};
 use crate::container::ContainerValues;
-use crate::declaration::{Declaration, Declared, FromLabels, LabelError, Problem, Scope};
+use crate::declaration::{Declaration, Declared, FromLabels, LabelError, PREFIX, Problem, Scope};
 use crate::internal::{RETIRED, is_internal};
 use crate::service::ServiceValues;
 use crate::value::Labels;
-
-/// Prefix of the reserved keys.
-const PREFIX: &str = "mesh.";
 
 /// The labels that users can set, by scope.
 pub const SCOPES: [(Scope, &[Declaration]); 7] = [
@@ -30,6 +27,7 @@ pub const SCOPES: [(Scope, &[Declaration]); 7] = [
 
 /// Returns advice for a user who has set the reserved `key` in a `scope` that does not have it.
 pub fn hint(scope: Scope, key: &str) -> String {
+    let key = crate::route_option(key).map_or(key, |(option, _)| option);
     let all =
         || SCOPES.into_iter().flat_map(|(scope, labels)| labels.iter().map(move |label| (scope, label.key)));
     if let Some((owner, _)) = all().find(|(_, known)| *known == key) {

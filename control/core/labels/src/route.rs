@@ -6,7 +6,8 @@ mod syntax;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mesh_route::{Fallback, Host, Route, Routing, Scheme};
+use mesh_route::{Fallback, Host, Route};
+pub use mesh_route::{Routing, Scheme};
 
 pub use self::options::*;
 pub use self::syntax::RouteEntry;
@@ -46,6 +47,11 @@ crate::labels!(RouteValues for Service including options: RouteOptions {
 pub fn option_for<'a>(labels: &'a Labels, option: &str, route: &str) -> Option<(&'a String, &'a String)> {
     let get = |key: &str| labels.get_key_value(key).filter(|(_, text)| *text != UNSET);
     get(&format!("{option}@{route}")).or_else(|| get(option))
+}
+
+/// Returns whether `key` is one of the [`ACCESS_OPTIONS`], for all routes or for one.
+pub fn is_access_option(key: &str) -> bool {
+    route_option(key).is_some_and(|(option, _)| ACCESS_OPTIONS.contains(&option))
 }
 
 /// Returns whether the label names a secret for a route.

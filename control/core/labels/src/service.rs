@@ -194,8 +194,8 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
         if_invalid: Some(Rules::default()) => "`none`",
     }
 
-    /// Lists the source addresses that may use the service's published ports. A port in a rule is the target port, not
-    /// the published port. `--allow-client` sets this label.
+    /// Lists the source addresses that may use the service's published ports and routes. A port in a rule is the target
+    /// port, not the published port. `--allow-client` sets this label.
     CLIENTS = Label::Clients.key() => clients: Option<Rules> {
         since: 2,
         parse: |value| rules(value, Label::Clients)

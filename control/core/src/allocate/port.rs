@@ -137,7 +137,10 @@ fn check_services(
 /// Nodes that are down or have left are ignored. Drained workers are ignored too, so an operator can drain a worker
 /// that blocks a port.
 fn check_nodes(store: &Store, port: Port, protocol: Protocol, mode: PublishMode) -> Result<(), Refusal> {
-    if mode == PublishMode::Host {
+    // `routes::check` allows the gateway's own ports only in the update that removes the last route.
+    let is_gateway =
+        protocol == Protocol::Tcp && store.has_gateway() && store.gateway_ports().contains(&port.get());
+    if mode == PublishMode::Host || is_gateway {
         return Ok(());
     }
     let listens = |node: &&Arc<Node>| {

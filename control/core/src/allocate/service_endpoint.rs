@@ -13,13 +13,14 @@ use crate::store::{LookupError, ObjectKind, Store};
 
 /// Allocates the VIPs and published ports for `spec`, reusing those in `current` that the spec still needs.
 ///
-/// Fails if the spec's networks are invalid or an address or port is unavailable.
+/// Fails if the spec's networks or routes are invalid, or if an address or port is unavailable.
 pub(crate) fn service_endpoint(
     store: &Store,
     id: ServiceId,
     spec: &ServiceSpec,
     current: &ServiceEndpoint,
 ) -> Result<ServiceEndpoint, Refusal> {
+    crate::routes::check(store, spec)?;
     check_networks(store, spec)?;
     let ports = published_ports(store, id, &spec.endpoint.ports, &current.ports)?;
     let vips = vips(store, id, spec, &current.vips)?;

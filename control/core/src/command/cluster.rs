@@ -5,7 +5,8 @@ use super::{find, network, tunnel, validate};
 use crate::encryption::{ENCRYPTION_VERSION, Reason, Stage};
 use crate::id::{ClusterId, Entropy};
 use crate::label::{
-    ACME_DIRECTORY, ACME_DNS_SECRET, ACME_EMAIL, ACME_ROOT, BLOCK_METADATA, DEFAULT_POLICY, ENCRYPTION,
+    ACME_DIRECTORY, ACME_DNS_SECRET, ACME_EMAIL, ACME_ROOT, BLOCK_METADATA, DEFAULT_POLICY, Declared,
+    ENCRYPTION, GatewayValues,
 };
 use crate::object::{Cluster, Meta, NodeState, VNI_MIN};
 use crate::refusal::Refusal;
@@ -68,6 +69,7 @@ pub fn init_cluster(
     check_dns_secret(store, &request.spec)?;
     let version = request.node.description.versions.max;
     validate::declared(&request.spec.labels, None, version)?;
+    crate::routes::check_settings(store, &request.spec.labels.parsed().gateway)?;
     let mut node = new_node(request.node, version)?;
     let (labels, data_path_addr) = (&mut request.spec.labels, node.status.data_path_addr);
     if version >= ENCRYPTION_VERSION
@@ -111,7 +113,7 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
     }
     if let Some(mut spec) = request.spec {
         // As with a service's policy, omitting a restriction does not remove it.
-        for key in [
+        for key in GatewayValues::LABELS.iter().map(|it| it.key).chain([
             DEFAULT_POLICY,
             BLOCK_METADATA,
             ENCRYPTION,
@@ -119,12 +121,13 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
             ACME_DIRECTORY,
             ACME_ROOT,
             ACME_DNS_SECRET,
-        ] {
+        ]) {
             let kept = cluster.spec.labels.get(key).filter(|_| !spec.labels.contains_key(key));
             spec.labels.extend(kept.map(|value| (key.to_owned(), value.clone())));
         }
         validate::cluster(&spec)?;
         validate::declared(&spec.labels, Some(&cluster.spec.labels), cluster.version)?;
+        crate::routes::check_settings(store, &spec.labels.parsed().gateway)?;
         check_immutable_settings(&cluster.spec, &spec)?;
         if store.wants_encryption()
             && !spec.labels.parsed().encryption

@@ -6,7 +6,7 @@ use super::{find, validate};
 use crate::content::{Content, ContentSpec, Data};
 use crate::id::{Entropy, Id};
 use crate::label;
-use crate::object::{Meta, Task};
+use crate::object::{Meta, Task, UpdateState};
 use crate::refusal::Refusal;
 use crate::spec::Labels;
 use crate::store::{ContentKind, Expect, Key, Store, Transaction, Write};
@@ -97,7 +97,13 @@ fn users<K: ContentKind>(store: &Store, id: Id<K>) -> BTreeSet<String> {
     let tasks =
         store.tasks().filter(|task| is_active(task) && references_content(task, id)).map(|task| task.service);
     let names = services.chain(tasks).filter_map(|service| store.service(service));
-    names.map(|service| service.spec.name.to_string()).collect()
+    let routed = store.services().filter(|service| {
+        let is_updating = service.update.as_ref().is_some_and(|it| it.state == UpdateState::Updating);
+        let specs =
+            service.previous_spec.as_deref().filter(|_| is_updating).into_iter().chain([&service.spec]);
+        specs.flat_map(|spec| K::table(store).of_routes(spec)).any(|it| it == id)
+    });
+    names.chain(routed).map(|service| service.spec.name.to_string()).collect()
 }
 
 fn is_active(task: &Task) -> bool {

@@ -8,7 +8,7 @@ use crate::object::{Release, Service, TaskState, UpdateState};
 use crate::orchestrate::spec_change::{is_unreleased, rolled_back};
 use crate::policy::rollback_warnings;
 use crate::refusal::Refusal;
-use crate::spec::{ServiceMode, TaskSpec};
+use crate::spec::{ServiceMode, ServiceSpec, TaskSpec};
 use crate::store::{Change, Delta, Object, Store, Transaction, Write};
 use crate::time::Timestamp;
 
@@ -24,8 +24,14 @@ impl Store {
 impl Service {
     /// Returns the current task spec, and the task specs that the rollback of the service or its stack can restore.
     pub fn task_specs(&self) -> impl Iterator<Item = &TaskSpec> {
-        let specs = [Some(&self.spec), self.previous_spec.as_deref(), self.release.before.as_deref()];
-        specs.into_iter().flatten().map(|spec| &spec.task)
+        self.specs().map(|spec| &spec.task)
+    }
+
+    /// Returns the current spec, and the specs that the rollback of the service or its stack can restore.
+    pub fn specs(&self) -> impl Iterator<Item = &ServiceSpec> {
+        [Some(&self.spec), self.previous_spec.as_deref(), self.release.before.as_deref()]
+            .into_iter()
+            .flatten()
     }
 }
 

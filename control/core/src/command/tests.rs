@@ -12,6 +12,7 @@ mod policy;
 mod raft_members;
 mod restore;
 mod root_rotation;
+mod routes;
 mod update;
 
 use std::collections::BTreeSet;

@@ -128,6 +128,7 @@ pub(super) fn service(
     spec.network_options.values().try_for_each(|options| labels(options, "network driver options"))?;
     mode(spec.mode)?;
     schedule::check(spec)?;
+    crate::routes::check_options(spec, stored)?;
     if spec.mode.is_job() {
         let plain = [spec.update, spec.rollback].iter().all(|config| *config == UpdateConfig::default());
         require(plain, "update config", "Jobs may not have an update config")?;

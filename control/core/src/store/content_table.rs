@@ -10,7 +10,7 @@ use super::{Change, Conflict, Delta, Key, LookupError, Object, ObjectKind, Store
 use crate::content::{Config, Content, Secret};
 use crate::id::{ConfigId, ConfigKind, Id, SecretId, SecretKind, ServiceId};
 use crate::object::{Service, UpdateState};
-use crate::spec::TaskSpec;
+use crate::spec::{ServiceSpec, TaskSpec};
 
 /// A trait that lets generic code handle both secrets and configs. It defines the constants and functions that differ
 /// between the two.
@@ -142,6 +142,12 @@ impl<K: ContentKind> ContentTable<K> {
     pub fn users(&self, id: Id<K>) -> impl Iterator<Item = ServiceId> {
         let range = (id, ServiceId::from_bits(0))..=(id, ServiceId::from_bits(u128::MAX));
         self.users.range(range).map(|(_, service)| *service)
+    }
+
+    /// Returns the secrets that the routes of `spec` name. Routes use no configs.
+    pub fn of_routes(&self, spec: &ServiceSpec) -> impl Iterator<Item = Id<K>> {
+        let names = spec.labels.parsed().routes.secrets().filter(|_| K::KIND == ObjectKind::Secret);
+        names.filter_map(|name| Some(self.by_name(name)?.id))
     }
 
     pub(super) fn check_name(&self, new: &Content<K>) -> Result<(), Conflict> {

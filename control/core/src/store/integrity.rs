@@ -3,7 +3,7 @@
 use super::{Change, Conflict, Delta, Key, Store, UniqueValue};
 use crate::id::NetworkId;
 use crate::object::{EndpointId, Network, Node, Service, Task, VNI_MAX};
-use crate::port::PublishMode;
+use crate::port::{Port, Protocol, PublishMode};
 
 impl Store {
     /// Fails if `change` duplicates a value that must be unique, such as an object's name, a VNI or an endpoint ID.
@@ -18,6 +18,14 @@ impl Store {
             Change::Task(Delta { old, new: Some(new) }) => self.check_task(old.as_deref(), new),
             Change::Secret(Delta { new: Some(new), .. }) => self.secrets.check_name(new),
             Change::Config(Delta { new: Some(new), .. }) => self.configs.check_name(new),
+            Change::Cluster(Delta { new: Some(new), .. }) if self.has_gateway() => {
+                let mut ports = new.spec.labels.parsed().gateway.ports().into_iter().filter_map(Port::new);
+                let taken = ports.find_map(|port| Some((port, self.tcp_publishers(port.get()).next()?.id)));
+                taken.map_or(Ok(()), |(port, owner)| {
+                    let what = UniqueValue::Port(port, Protocol::Tcp);
+                    Err(Conflict::Taken { key: Key::Cluster, what, owner: Key::Service(owner) })
+                })
+            }
             _ => Ok(()),
         }
     }
@@ -70,6 +78,13 @@ impl Store {
         {
             let what = UniqueValue::Name(new.spec.name.to_string());
             return Err(Conflict::Taken { key, what, owner: Key::Service(*owner) });
+        }
+        let is_changed = self.service(new.id).is_none_or(|old| {
+            old.spec.routing() != new.spec.routing() || old.spec.endpoint != new.spec.endpoint
+        });
+        if is_changed && let Some((what, owner)) = self.route_conflict(&new.spec) {
+            let owner = self.service_by_name(owner.name.as_str()).map_or(key, |it| Key::Service(it.id));
+            return Err(Conflict::Taken { key, what, owner });
         }
         for (network, address) in &new.endpoint.vips {
             self.check_address(key, *network, *address)?;

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use mesh_route::{Host, Route};
 
-use super::Store;
+use super::{Store, UniqueValue};
 use crate::content::Secret;
 use crate::id::{NodeId, ServiceId};
 use crate::object::{Node, NodeState, Service};
-use crate::spec::Constraint;
+use crate::port::{Port, Protocol};
+use crate::spec::{Constraint, ServiceSpec};
 
 /// The services that have each key. A key without services has no entry.
 type Users<K> = OrdMap<K, OrdSet<ServiceId>>;
@@ -107,6 +108,45 @@ impl Store {
                 services.flat_map(|it| it.spec.routing().routes.iter().map(move |route| (it, route)));
             routes.filter(move |(_, route)| route.host == *host)
         })
+    }
+
+    /// Returns the routes of `host` and of its wildcard.
+    pub fn candidate_routes<'a>(
+        &'a self,
+        host: &Host,
+    ) -> impl Iterator<Item = (&'a Arc<Service>, &'a Route)> + use<'a> {
+        self.host_routes(host).chain(host.wildcard().into_iter().flat_map(|it| self.host_routes(&it)))
+    }
+
+    /// Returns the services that publish the TCP `port`, in either mode.
+    pub(crate) fn tcp_publishers(&self, port: u16) -> impl Iterator<Item = &Arc<Service>> {
+        Port::new(port).into_iter().flat_map(|port| {
+            self.host_port_owners(port, Protocol::Tcp).chain(self.ingress_port_owner(port, Protocol::Tcp))
+        })
+    }
+
+    /// Returns a route, fallback or gateway port that `spec` cannot have, and the spec that claims it. That is `spec`
+    /// itself if it both has a route and publishes the gateway's port.
+    pub(crate) fn route_conflict<'a>(
+        &'a self,
+        spec: &'a ServiceSpec,
+    ) -> Option<(UniqueValue, &'a ServiceSpec)> {
+        let other = |service: &'a Arc<Service>| (service.spec.name != spec.name).then_some(&service.spec);
+        let routes = spec.routing().routes.iter().filter_map(|route| {
+            let mut same = self.host_routes(&route.host).filter(|(_, it)| it.path == route.path);
+            same.find_map(|(it, _)| other(it)).map(|owner| (UniqueValue::Route(route.to_string()), owner))
+        });
+        let fallback = spec.routing().fallback.and(self.fallback_service()).and_then(other);
+        let ports = self.gateway_ports().into_iter().filter_map(|port| {
+            let owner = match (spec.publishes_tcp(port), spec.uses_gateway()) {
+                (true, true) => spec,
+                (true, false) => self.routed_services().find_map(other)?,
+                (false, true) => self.tcp_publishers(port).find_map(other)?,
+                (false, false) => return None,
+            };
+            Some((UniqueValue::Port(Port::new(port)?, Protocol::Tcp), owner))
+        });
+        routes.chain(fallback.map(|owner| (UniqueValue::Fallback, owner))).chain(ports).next()
     }
 
     /// Returns the secret that `mesh.route.certificate` names for `host`. If several services name one, the newest

@@ -216,6 +216,10 @@ pub enum UniqueValue {
     RaftId(u64),
     #[error("node number {0}")]
     NodeNumber(std::net::Ipv4Addr),
+    #[error("{0}")]
+    Route(String),
+    #[error("the fallback")]
+    Fallback,
     #[error("published port {0}/{1}")]
     Port(crate::port::Port, crate::port::Protocol),
 }

@@ -11,8 +11,9 @@ use mesh_api::engine::service::{
 };
 
 use super::generic_resource;
+use super::publish::Published;
 use crate::error::CliError;
-use crate::parse::{env, label, network, publish};
+use crate::parse::{env, label, network};
 
 /// A map from network name to network ID.
 pub type NetworkIds = BTreeMap<String, String>;
@@ -42,9 +43,9 @@ pub struct ListFlags {
     #[arg(long, value_name = "NETWORK", value_parser = network::network)]
     network: Vec<NetworkAttachment>,
     /// Publish a port, such as 8080:80, 53:53/udp or target=80,published=8080,mode=host. The port is published on every
-    /// node unless mode=host is set
-    #[arg(short, long, value_name = "PORT", value_parser = publish::publish)]
-    publish: Vec<Vec<PortConfig>>,
+    /// node unless mode=host is set. HOST[/PATH]:PORT/https or /http adds a route, such as shop.example.com:8080/https
+    #[arg(short, long, value_name = "PORT", value_parser = Published::parse)]
+    publish: Vec<Published>,
     /// Reserve a generic resource by count or by name, such as gpu=2 or gpu=UUID1
     #[arg(long, value_name = "KIND=VALUE", value_parser = generic_resource::reservation)]
     generic_resource: Vec<GenericResource>,
@@ -77,9 +78,10 @@ pub struct ListRmFlags {
     /// Remove a network
     #[arg(long, value_name = "NETWORK")]
     network_rm: Vec<String>,
-    /// Remove a published port by its target port, such as 80, 53/udp or target=80,mode=host
-    #[arg(long, value_name = "TARGET", value_parser = publish::publish)]
-    publish_rm: Vec<Vec<PortConfig>>,
+    /// Remove a published port by its target port, such as 80, 53/udp or target=80,mode=host, or a route, such as
+    /// shop.example.com/https
+    #[arg(long, value_name = "TARGET", value_parser = Published::parse_removed)]
+    publish_rm: Vec<Published>,
     /// Remove a generic resource
     #[arg(long, value_name = "KIND")]
     generic_resource_rm: Vec<String>,
@@ -100,10 +102,11 @@ impl ListFlags {
         if !self.network.is_empty() {
             self.add_networks(spec.task_template.networks.get_or_insert_default(), networks)?;
         }
-        if !self.publish.is_empty() {
-            let ports = &mut spec.endpoint_spec.get_or_insert_default().ports;
-            extend_unique(ports, &self.publish.concat());
+        let ports: Vec<_> = self.publish.iter().flat_map(Published::ports).cloned().collect();
+        if !ports.is_empty() {
+            extend_unique(&mut spec.endpoint_spec.get_or_insert_default().ports, &ports);
         }
+        self.publish.iter().for_each(|it| it.add_route(spec));
         generic_resource::add(spec, &self.generic_resource);
         Ok(())
     }
@@ -159,8 +162,9 @@ impl ListAddFlags {
 }
 
 impl ListRmFlags {
-    /// Applies the removal flags, such as `--label-rm` and `--env-rm`, to the service spec.
-    pub fn apply(&self, spec: &mut ServiceSpec, networks: &NetworkIds) {
+    /// Applies the removal flags, such as `--label-rm` and `--env-rm`, to the service spec. Fails for an unknown route.
+    pub fn apply(&self, spec: &mut ServiceSpec, networks: &NetworkIds) -> Result<(), CliError> {
+        self.publish_rm.iter().try_for_each(|it| it.remove_route(spec))?;
         for key in &self.label_rm {
             spec.labels.remove(key);
         }
@@ -181,12 +185,13 @@ impl ListRmFlags {
             attachments.retain(|existing| !removed.contains(&existing.target.as_str()));
         }
         if let Some(endpoint) = &mut spec.endpoint_spec {
-            let removed = self.publish_rm.concat();
+            let removed: Vec<_> = self.publish_rm.iter().flat_map(Published::ports).collect();
             endpoint
                 .ports
                 .retain(|existing| !removed.iter().any(|removed| is_same_target(existing, removed)));
         }
         generic_resource::remove(spec, &self.generic_resource_rm);
+        Ok(())
     }
 
     /// Returns whether a flag names a network, in which case `apply` needs the network IDs.

@@ -39,7 +39,7 @@ pub async fn commit<T>(
 /// Fails if a service starts to use a certificate that cannot be served. `mesh-core` cannot parse certificates.
 ///
 /// The certificates of the current and the previous spec are not checked, so an expired one never blocks a rollback.
-fn check_own_certificates(store: &Store, transaction: &Transaction) -> Result<(), ApiError> {
+pub fn check_own_certificates(store: &Store, transaction: &Transaction) -> Result<(), ApiError> {
     for write in &transaction.writes {
         let Write::Put { object: Object::Service(new), .. } = write else { continue };
         for (host, name) in &new.spec.labels.parsed().routes.certificates {

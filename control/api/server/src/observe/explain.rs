@@ -4,6 +4,7 @@
 //! their tunnels and run the eBPF network policy code (`policy::check`).
 
 mod target;
+mod url;
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -22,7 +23,9 @@ use mesh_manager::node_clients::{NodeClient, RESPONSE_TIMEOUT};
 use mesh_policy::Label;
 use mesh_rpc::proto::{CheckConnectionRequest, DiagnosticsRequest, Document, ResolveRequest};
 
+pub(super) use self::target::healthy;
 use self::target::{Backend, Obstacle, Port, Route};
+pub(super) use self::url::{lacks_certificate, node_problem};
 use super::paths::Directory;
 use super::policy::NodeFindings;
 use crate::cluster::ClusterApi;
@@ -40,16 +43,18 @@ const BACKENDS_MAX: usize = 32;
 ///
 /// - `source`: a service, a task, or the IPv4 address of a task or of a client outside the cluster.
 /// - `target`: `HOST:PORT` or `HOST:PORT/udp`. For a client outside the cluster, the host is a service or a node, and
-///   the port is a published port.
+///   the port is a published port. The target can also be the URL of a route. The source is then an IP address, or empty.
 pub async fn explain(
     State(api): State<ClusterApi>,
     params: Params,
 ) -> Result<JsonResponse<Vec<ConnectionCheck>>, ApiError> {
-    let (host, port) = target::parse(params.text("target"))?;
+    let url = Some(params.text("target")).filter(|target| target.contains("://"));
+    let (host, port) = if url.is_some() { Default::default() } else { target::parse(params.text("target"))? };
     let store = api.cluster.manager()?.read().await?;
     let mut explainer = Explainer { api: &api, store: &store, host, port, checks: Vec::new() };
     let source = params.text("source");
     let result = match source.parse() {
+        _ if let Some(url) = url => explainer.follow_url(source, url).await,
         Ok(address) if let Some(task) = target::task_at(&store, address) => explainer.follow_task(task).await,
         Ok(client) => explainer.follow_client(client).await,
         Err(_) => explainer.follow_task(source_task(&store, source)?).await,

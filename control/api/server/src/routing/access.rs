@@ -173,7 +173,8 @@ fn targets_external_name(uri: &Uri) -> bool {
     let params = Params::of(uri);
     let target = params.text("target");
     let host = target.rsplit_once(':').map_or(target, |(host, _)| host);
-    host.contains('.') && host.parse::<std::net::Ipv4Addr>().is_err()
+    // The leader resolves the host of a URL for itself, not for a task.
+    !target.contains("://") && host.contains('.') && host.parse::<std::net::Ipv4Addr>().is_err()
 }
 
 /// Returns whether any `details` parameter in the query string is true. All occurrences are checked, because a Docker

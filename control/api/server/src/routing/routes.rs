@@ -26,7 +26,7 @@ use crate::docker::objects::{nodes, secrets_and_configs, services, stack_plan, t
 use crate::docker::standalone::{attach, handlers as standalone};
 use crate::docker::{disk_usage, events, images, networks, prune, registries, system, unsupported, volumes};
 use crate::observe::{
-    capture, diagnostics, dns, explain, flows, metrics, paths, policy, status, traffic, usage, watch,
+    capture, diagnostics, dns, explain, flows, metrics, paths, policy, routes, status, traffic, usage, watch,
 };
 
 const GET: Method = Method::GET;
@@ -179,6 +179,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/mesh/v1/cluster/flows", flows::of_cluster, Leader).endless(FOLLOW).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/cluster/diagnostics", diagnostics::of_cluster, Leader).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/policy", policy::list, Leader).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/routes", routes::list, Leader).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/explain", explain::explain, Leader).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/map", traffic::map, Leader).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/map/history", traffic::history, Leader).open_to(Viewer).verbatim(),

@@ -96,7 +96,10 @@ fn is_failure(draft: &Draft<'_>, config: &UpdateConfig, task: &Task, takeover: T
         && config.order == UpdateOrder::StopFirst
         && task.spec.restart.condition != RestartCondition::Any
         && task.spec.container.label_values().until_exit
-        && draft.store().service(task.service).is_some_and(|it| it.endpoint.ports.is_empty())
+        && draft
+            .store()
+            .service(task.service)
+            .is_some_and(|it| it.endpoint.ports.is_empty() && !it.spec.uses_gateway())
         && !replaces_server(draft, task);
     ended_by_itself(task) && task.departure.is_none() && early && !has_finished
 }

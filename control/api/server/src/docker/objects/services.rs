@@ -18,10 +18,10 @@ use mesh_core::command::{
 use mesh_core::id::Entropy;
 use mesh_core::label::{ALLOW, CLIENTS, EGRESS, Parsed, ServiceValues};
 use mesh_core::object::{Service, TaskState};
-use mesh_core::policy;
 use mesh_core::secret::SecretString;
 use mesh_core::spec::ServiceSpec as Spec;
 use mesh_core::store::{Store, Transaction};
+use mesh_core::{policy, routes};
 use mesh_rpc::clock::now;
 use mesh_runtime::images::registries::Login;
 
@@ -46,6 +46,7 @@ pub async fn create(
     let login = login_of(&headers, &wanted)?;
     let registry_login = login.as_ref().map_or_else(SecretString::default, stored_login);
     let image_warning = image_pin::pin(&api, params.flag("noResolveImage"), &mut wanted, None, login).await;
+    let before = replicated.store();
     let id = commit(replicated.as_ref(), |store, entropy| {
         let wanted = with_name(&wanted, store, entropy);
         let spec = Spec { registry_login: registry_login.clone(), ..service::spec(&wanted, store)? };
@@ -56,6 +57,7 @@ pub async fn create(
     let store = replicated.store();
     let mut warnings = all_warnings(image_warning, &wanted, &store);
     warnings.extend(store.service(id).into_iter().flat_map(|new| volume_warnings(&store, None, new)));
+    warnings.extend(store.service(id).into_iter().flat_map(|new| routes::warnings(&before, &store, new)));
     let warnings = Some(warnings).filter(|all| !all.is_empty());
     Ok((StatusCode::CREATED, JsonResponse(CreateResponse { id: id.to_string(), warnings })))
 }
@@ -86,6 +88,7 @@ fn all_warnings(image_warning: Option<String>, wanted: &ServiceSpec, store: &Sto
         ));
     }
     if labels.parsed().clients.is_some()
+        && labels.parsed().routes.routing.is_empty()
         && wanted.endpoint_spec.as_ref().is_none_or(|spec| spec.ports.is_empty())
     {
         all.push(format!(
@@ -227,6 +230,7 @@ pub async fn update(
     let after = replicated.store();
     if let Some((old, new)) = found.and_then(|old| Some((old, after.service(old.id)?))) {
         warnings.extend(volume_warnings(&after, Some(old), new));
+        warnings.extend(routes::warnings(&store, &after, new));
         warnings.extend(store.anonymous_volume_warning(old, &new.spec));
         if !is_rollback {
             let kept = policy::kept_labels(&new.spec, &wanted.labels);

@@ -31,7 +31,7 @@ use mesh_runtime::images::registries::Login;
 use super::image_pin;
 use super::services::stored_login;
 use crate::cluster::ClusterApi;
-use crate::cluster::change::commit;
+use crate::cluster::change::{check_own_certificates, commit};
 use crate::docker::registries::parse_login;
 use crate::error::ApiError;
 use crate::http::extract::{Json, Path};
@@ -149,10 +149,14 @@ impl Planner {
             return Vec::new();
         };
         let members = services.iter().filter_map(|it| self.before.service_by_name(&it.spec.name));
-        let used: BTreeSet<_> =
-            members.flat_map(|it| it.task_specs()).flat_map(K::references).map(|(id, _)| id).collect();
-        let needed: BTreeSet<_> =
-            self.store.needed_task_specs().flat_map(K::references).map(|(id, _)| id).collect();
+        let of_routes = |spec| K::table(&self.store).of_routes(spec);
+        let of_tasks = |spec| K::references(spec).map(|(id, _)| id);
+        let used: BTreeSet<_> = members
+            .flat_map(|it| it.specs())
+            .flat_map(|it| of_tasks(&it.task).chain(of_routes(it)))
+            .collect();
+        let mut needed: BTreeSet<_> = self.store.needed_task_specs().flat_map(of_tasks).collect();
+        needed.extend(self.store.services().flat_map(|it| it.specs()).flat_map(of_routes));
         let own =
             K::table(&self.store).iter().filter(|it| it.spec.labels.get(NAMESPACE_LABEL) == Some(stack));
         let obsolete = own.filter(|found| {
@@ -171,6 +175,7 @@ impl Planner {
     fn apply(&mut self, transaction: &Transaction) -> Result<(), ApiError> {
         NeedsUpgrade::check(&mesh_encoding::encode(transaction), self.store.cluster_version())
             .map_err(|refusal| ApiError::field("spec", refusal.to_string()))?;
+        check_own_certificates(&self.store, transaction)?;
         let applied = self.store.apply(self.store.index() + 1, transaction);
         applied
             .map(drop)
@@ -232,6 +237,7 @@ impl Planner {
                     self.reference::<ConfigKind>(&self.plan.configs, &it.config_name)?;
             }
         }
+        wanted.adopt_route_secrets(&self.plan.secrets);
         let spec = Spec { registry_login, ..service::spec(&wanted, &self.store)? };
         let current = self.store.service_by_name(&wanted.name).cloned();
         let (id, mut transaction) = match &current {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use mesh_api::mesh::DnsLookup;
 use mesh_core::balancing::Balancing;
 use mesh_core::id::{NetworkId, NodeId};
-use mesh_core::object::{Node, Service, Task, TaskState};
+use mesh_core::object::{GATEWAY_NETWORK, Node, Service, Task, TaskState};
 use mesh_core::port::{Protocol, PublishMode};
 use mesh_core::spec::HostAddress;
 use mesh_core::store::{Key, Store};
@@ -28,7 +28,7 @@ pub struct Obstacle {
 }
 
 /// A TCP or UDP port. It is displayed as in a network policy rule: `80` or `53/udp`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Port {
     pub number: u16,
     pub udp: bool,
@@ -134,7 +134,7 @@ fn no_backends(service: &str) -> Obstacle {
 }
 
 /// Returns the tasks of `service` to which the load balancers send new connections.
-fn healthy<'a>(store: &'a Store, service: &Service) -> impl Iterator<Item = &'a Task> {
+pub fn healthy<'a>(store: &'a Store, service: &Service) -> impl Iterator<Item = &'a Task> {
     let is_up = |task: &Task| {
         task.node.and_then(|node| store.node(node)).is_some_and(|node| !node.status.state.is_down_or_left())
     };
@@ -145,6 +145,20 @@ fn healthy<'a>(store: &'a Store, service: &Service) -> impl Iterator<Item = &'a 
         Task::is_last_resort
     };
     store.service_tasks(service.id).map(AsRef::as_ref).filter(move |task| is_backend(task) && is_up(task))
+}
+
+/// Returns the route from the gateway on `node` to `port` of the tasks of `service`.
+pub fn of_gateway<'a>(store: &'a Store, service: &Service, node: NodeId, port: u16) -> Route<'a> {
+    Route {
+        store,
+        description: format!("the remaining checks start at the gateway on {}", store.hostname(node)),
+        node: Some(node),
+        port: Port { number: port, udp: false },
+        is_forwarded: true,
+        is_balanced: true,
+        service: service.spec.name.to_string(),
+        tasks: healthy(store, service).map(|task| (task, GATEWAY_NETWORK)).collect(),
+    }
 }
 
 fn network_name(store: &Store, network: NetworkId) -> String {

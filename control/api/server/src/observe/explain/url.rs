@@ -1,0 +1,277 @@
+//! Explains a request to the gateway. It selects and admits with [`mesh_core::route`], as the gateway does.
+
+use std::net::{IpAddr, ToSocketAddrs};
+use std::time::Duration;
+
+use axum::http::Uri;
+use mesh_api::policy::ConnectionCheck;
+use mesh_core::certificates;
+use mesh_core::engine_info::GatewayStatus;
+use mesh_core::id::NodeId;
+use mesh_core::label::{CLIENTS, ROUTE_CLIENTS};
+use mesh_core::object::{Node, Service};
+use mesh_core::policy::{self, Mode};
+use mesh_core::route::{AmbiguousPath, Host, Route, Scheme, policy_admits, select};
+use mesh_core::routes::{disabled_reason, no_gateway_warning};
+use mesh_core::store::Store;
+use mesh_dataplane::desired::gateway_endpoint;
+use mesh_dataplane::policy::Counterpart;
+use mesh_policy::Label;
+use mesh_rpc::clock::now;
+use tokio::sync::Semaphore;
+
+use super::target::{self, Obstacle};
+use super::{Explainer, Stop};
+use crate::error::ApiError;
+
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The permits for DNS lookups, which keep their threads after the timeout.
+static LOOKUPS: Semaphore = Semaphore::const_new(8);
+
+/// Returns why the gateway of `node` is not known to serve `route`, or the fallback if `route` is `None`.
+pub fn node_problem(node: &Node, route: Option<&Route>) -> Option<String> {
+    let problem = match &node.description.engine_labels.parsed().gateway {
+        _ if node.status.state.is_down_or_left() => "the node is down".to_owned(),
+        None => "the gateway has not reported its state yet".to_owned(),
+        Some(GatewayStatus::Failed(reason)) => reason.clone(),
+        Some(GatewayStatus::Serving { problems }) => {
+            let route = route.filter(|_| !problems.is_empty())?;
+            let hosts = route.host.wildcard().into_iter().chain([route.host.clone()]);
+            let keys =
+                hosts.filter(|_| route.scheme != Scheme::Http).map(|host| format!("certificate {host}"));
+            let (key, reason) = keys
+                .chain([route.to_string(), "…".to_owned()])
+                .find_map(|key| problems.get_key_value(&key))?;
+            format!("the gateway cannot serve {key}: {reason}")
+        }
+    };
+    Some(format!("node {}: {problem}", node.description.hostname))
+}
+
+/// Returns whether `route` needs a certificate, and has none that is still valid.
+pub fn lacks_certificate(store: &Store, route: &Route) -> bool {
+    route.scheme != Scheme::Http
+        && certificates::status(store, &route.host, now())
+            .and_then(|it| it.not_after)
+            .is_none_or(|end| end <= now())
+}
+
+fn obstacle(check: &'static str, detail: String, fix: impl Into<String>) -> Stop {
+    Obstacle { check, detail, fix: fix.into() }.into()
+}
+
+impl Explainer<'_> {
+    /// Records a check that does not stop the request, but may stop some clients.
+    fn advise(&mut self, check: &str, detail: String, fix: impl Into<String>) {
+        self.checks.push(ConnectionCheck { check: check.to_owned(), passed: true, detail, fix: fix.into() });
+    }
+
+    /// Checks a request for `url`. `source` is the client's address, or empty.
+    pub(super) async fn follow_url(&mut self, source: &str, url: &str) -> Result<(), Stop> {
+        let client = (!source.is_empty()).then(|| source.parse::<IpAddr>()).transpose();
+        let client =
+            client.map_err(|_| ApiError::field("source", "the source of a URL must be an IP address"))?;
+        let uri = url.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
+        let (host, uri) =
+            uri.and_then(|uri| Some((uri.host()?.parse::<Host>().ok()?, uri))).ok_or_else(|| {
+                ApiError::field("target", format!("expected https://HOST/PATH with a DNS name, got {url:?}"))
+            })?;
+        let (store, is_tls) = (self.store, uri.scheme_str() == Some("https"));
+        let (service, route, port) = find_route(store, &host, uri.path(), is_tls)?;
+        self.check_dns(&host).await;
+        let name = route.map_or_else(|| "the fallback".to_owned(), ToString::to_string);
+        if let Some(reason) = route.and_then(|route| disabled_reason(store, route)) {
+            return Err(obstacle("route", format!("{name} is disabled: {reason}"), "meshctl route ls"));
+        }
+        self.pass("route", format!("{name} leads to port {port} of {}", service.spec.name));
+        let gateway = self.check_gateways(route, &uri, is_tls)?;
+        if route.is_some_and(|it| is_tls || it.scheme == Scheme::Https) {
+            if !is_tls {
+                self.pass("route", "the gateway redirects the request to HTTPS".to_owned());
+            }
+            self.check_certificate(&host)?;
+        }
+        self.check_access(service, route, port, client)?;
+        if let Some(target) = route.and_then(|route| route.options.redirect.as_ref()) {
+            self.pass("route", format!("the gateway redirects the request to {target}"));
+            return Ok(());
+        }
+        let Some(address) = store.gateway_network().and_then(|it| it.gateways.get(&gateway)) else {
+            return Err(obstacle("gateway", "the gateway has no address yet".to_owned(), "meshctl doctor"));
+        };
+        let known = self.checks.len();
+        let route = target::of_gateway(store, service, gateway, port);
+        let result = self.reach(&route, None, |_| Counterpart::Caller(gateway_endpoint(*address))).await;
+        // The policy between the gateway and the tasks is generated, so its rules would mean nothing to the user.
+        self.checks.extract_if(known.., |it| it.check == "policy").for_each(drop);
+        match result {
+            Err(Stop::Obstacle(Obstacle { check: "policy", .. })) => Err(obstacle(
+                "backends",
+                "the node of a task has not applied the route".to_owned(),
+                "meshctl doctor",
+            )),
+            result => result,
+        }
+    }
+
+    /// Compares the addresses of `host` with those of the gateways. They differ behind NAT or a CDN, so this never fails.
+    async fn check_dns(&mut self, host: &Host) {
+        let name = host.to_string();
+        let lookup = async {
+            let permit = LOOKUPS.acquire().await.ok()?;
+            tokio::task::spawn_blocking(move || ((name, 0).to_socket_addrs(), permit)).await.ok()?.0.ok()
+        };
+        let found = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.ok().flatten();
+        let found: Vec<_> = found.into_iter().flatten().map(|it| it.ip()).collect();
+        let is_gateway = |address: &IpAddr| {
+            self.store.gateway_nodes().any(|node| {
+                [Some(node.status.addr), node.status.nat_addr].contains(&Some(*address))
+                    || node.description.addresses.iter().any(|own| own == address)
+                    || node.description.engine_labels.parsed().candidates.contains(address)
+            })
+        };
+        let fix = "point the name at the gateway nodes, or at a router or proxy in front of them";
+        match found.iter().find(|address| !is_gateway(address)) {
+            Some(other) => {
+                self.advise("dns", format!("{host} resolves to {other}, which no gateway node reports"), fix);
+            }
+            None if found.is_empty() => self.advise("dns", format!("the leader cannot resolve {host}"), fix),
+            None => self.pass("dns", format!("{host} resolves to gateway nodes")),
+        }
+    }
+
+    /// Returns a node whose gateway serves the route. Fails if there is none.
+    fn check_gateways(&mut self, route: Option<&Route>, uri: &Uri, is_tls: bool) -> Result<NodeId, Stop> {
+        let store = self.store;
+        let mut serving: Vec<_> =
+            store.gateway_nodes().filter(|node| node_problem(node, route).is_none()).collect();
+        serving.sort_by_key(|node| &node.description.hostname);
+        let problems = store.gateway_nodes().filter_map(|node| node_problem(node, route));
+        let problems =
+            problems.chain(no_gateway_warning(store).map(str::to_owned)).collect::<Vec<_>>().join("; ");
+        let Some(first) = serving.first() else {
+            return Err(obstacle("gateway", problems, "meshctl doctor"));
+        };
+        let names: Vec<_> = serving.iter().map(|node| node.description.hostname.as_str()).collect();
+        let (port, wanted) = (
+            store.gateway_ports()[usize::from(is_tls)],
+            uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 }),
+        );
+        self.pass("gateway", format!("port {port} is served by {}", names.join(", ")));
+        if port != wanted {
+            self.advise(
+                "gateway",
+                format!("the URL uses port {wanted}"),
+                format!("use port {port}, or forward to it"),
+            );
+        }
+        if !problems.is_empty() {
+            self.advise("gateway", problems, "meshctl doctor");
+        }
+        Ok(first.id)
+    }
+
+    fn check_certificate(&mut self, host: &Host) -> Result<(), Stop> {
+        let secured =
+            self.store.candidate_routes(host).map(|(_, it)| it).find(|it| it.scheme != Scheme::Http);
+        let Some((secured, status)) =
+            secured.and_then(|it| Some((it, certificates::status(self.store, &it.host, now())?)))
+        else {
+            return Err(obstacle(
+                "certificate",
+                format!("{host} has no certificate yet"),
+                "meshctl certificate ls",
+            ));
+        };
+        let (problem, fix) = status
+            .problem
+            .map(|it| (format!(": {}", it.message), it.remedy))
+            .unwrap_or((String::new(), status.note.unwrap_or_default()));
+        let detail = format!("{} ({}){problem}", status.issuer, status.state);
+        if lacks_certificate(self.store, secured) {
+            return Err(obstacle("certificate", detail, fix));
+        }
+        self.advise("certificate", detail, fix);
+        Ok(())
+    }
+
+    fn check_access(
+        &mut self,
+        service: &Service,
+        route: Option<&Route>,
+        port: u16,
+        client: Option<IpAddr>,
+    ) -> Result<(), Stop> {
+        let (name, policy) =
+            (&service.spec.name, policy::of_service(service, Mode::Allow, &[Label::Clients]));
+        let list = policy.as_ref().and_then(|policy| policy.lists.first()).filter(|list| !list.audit);
+        match client {
+            Some(client) if !policy_admits(list, client, port) => {
+                let fix = if client.to_canonical().is_ipv4() {
+                    format!("meshctl service update --allow-client-add {client}:{port} {name}")
+                } else {
+                    format!("use {ROUTE_CLIENTS} instead, which accepts IPv6 addresses")
+                };
+                return Err(obstacle("policy", format!("{CLIENTS} of {name} does not allow {client}"), fix));
+            }
+            Some(client) if route.is_some_and(|route| !route.admits(client, list)) => {
+                let detail = format!("{ROUTE_CLIENTS} of {name} does not allow {client}");
+                return Err(obstacle("policy", detail, "add the address to that label"));
+            }
+            Some(client) => self.pass("policy", format!("{client} may use the route")),
+            None if list.is_some() || route.is_some_and(|it| it.options.clients.is_some()) => {
+                self.advise(
+                    "policy",
+                    "only listed clients may use the route".to_owned(),
+                    "meshctl explain ADDRESS URL",
+                );
+            }
+            None => self.pass("policy", "every address may use the route".to_owned()),
+        }
+        let Some(options) = route.map(|it| &it.options).filter(|it| it.redirect.is_none()) else {
+            return Ok(());
+        };
+        if let Some(secret) = &options.basic_auth {
+            self.pass("policy", format!("the request needs a password from the secret {secret}"));
+        }
+        if let Some(auth) =
+            options.forward_auth.as_ref().and_then(|it| self.store.service_by_name(&it.service))
+        {
+            let name = &auth.spec.name;
+            if target::healthy(self.store, auth).next().is_none() {
+                let detail = format!("the authentication service {name} has no healthy task");
+                return Err(obstacle("policy", detail, format!("meshctl service ps {name}")));
+            }
+            self.pass("policy", format!("the request needs the approval of {name}, which was not checked"));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the service, the route and the port that receive a request. The fallback has no route.
+fn find_route<'a>(
+    store: &'a Store,
+    host: &Host,
+    path: &str,
+    is_tls: bool,
+) -> Result<(&'a Service, Option<&'a Route>, u16), Stop> {
+    let candidates: Vec<_> = store.candidate_routes(host).collect();
+    let missing = || {
+        obstacle(
+            "route",
+            format!("no route matches {}://{host}{path}", if is_tls { "https" } else { "http" }),
+            "meshctl route ls",
+        )
+    };
+    if candidates.iter().all(|(_, route)| is_tls && route.scheme == Scheme::Http) {
+        let service = store.fallback_service().ok_or_else(missing)?;
+        let port = service.spec.routing().fallback.and_then(|it| if is_tls { it.https } else { it.http });
+        return Ok((service, None, port.ok_or_else(missing)?));
+    }
+    let selected =
+        path.parse().and_then(|path| select(candidates.iter(), &path, |it| (it.0.spec.name.as_str(), it.1)));
+    let ambiguous =
+        |error: AmbiguousPath| obstacle("route", error.to_string(), "write the path as in the route");
+    let &(service, route) = selected.map_err(ambiguous)?.ok_or_else(missing)?;
+    Ok((service, Some(route), route.port))
+}

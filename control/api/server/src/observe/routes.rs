@@ -1,0 +1,81 @@
+//! The endpoint behind `meshctl route ls`.
+
+use std::collections::BTreeSet;
+
+use axum::Json as JsonResponse;
+use axum::extract::State;
+use mesh_api::route::{RouteReport, RouteSummary, fallback_ports, scheme_name};
+use mesh_core::certificates;
+use mesh_core::label::{Declared, OFF, RouteOptions, option_for};
+use mesh_core::object::{Node, Service};
+use mesh_core::route::{Route, Scheme};
+use mesh_core::routes::{disabled_reason, no_gateway_warning};
+use mesh_core::store::Store;
+use mesh_rpc::clock::now;
+
+use super::explain::{healthy, lacks_certificate, node_problem};
+use crate::cluster::ClusterApi;
+use crate::error::ApiError;
+
+/// Handles `GET /mesh/v1/routes`.
+///
+/// Returns the routes with their backends and certificates as a `RouteReport`.
+pub async fn list(State(api): State<ClusterApi>) -> Result<JsonResponse<RouteReport>, ApiError> {
+    let store = api.cluster.manager()?.read().await?;
+    let nodes: Vec<&Node> = store.gateway_nodes().map(AsRef::as_ref).collect();
+    let mut warnings: BTreeSet<_> = no_gateway_warning(&store).map(str::to_owned).into_iter().collect();
+    let mut routes = Vec::new();
+    for (service, route) in store.route_hosts().flat_map(|host| store.host_routes(host)) {
+        let mut row = summary(&store, &nodes, service, Some(route), &mut warnings);
+        (row.route, row.scheme, row.port) =
+            (route.to_string(), scheme_name(route.scheme).to_owned(), route.port);
+        let is_on =
+            |key: &&str| option_for(&service.spec.labels, key, &row.route).is_some_and(|it| it.1 != OFF);
+        let options = RouteOptions::LABELS.iter().map(|label| label.key).filter(is_on);
+        row.options = options.filter_map(|key| key.rsplit('.').next()).map(str::to_owned).collect();
+        if let Some(status) =
+            certificates::status(&store, &route.host, now()).filter(|_| route.scheme != Scheme::Http)
+        {
+            row.certificate = format!("{} ({})", status.issuer, status.state);
+            let host = &route.host;
+            warnings.extend(status.problem.map(|it| format!("certificate {host}: {it}")));
+        }
+        routes.push(row);
+    }
+    routes.sort_by(|one, other| one.route.cmp(&other.route));
+    if let Some(service) = store.fallback_service() {
+        for (scheme, port) in fallback_ports(service.spec.routing()) {
+            let row = summary(&store, &nodes, service, None, &mut warnings);
+            routes.push(RouteSummary { route: "*".to_owned(), scheme: scheme.to_owned(), port, ..row });
+        }
+    }
+    Ok(JsonResponse(RouteReport { routes, warnings: warnings.into_iter().collect() }))
+}
+
+/// Returns the service, the backends and the status of a route, or of the fallback if `route` is `None`.
+fn summary(
+    store: &Store,
+    nodes: &[&Node],
+    service: &Service,
+    route: Option<&Route>,
+    warnings: &mut BTreeSet<String>,
+) -> RouteSummary {
+    let backends = healthy(store, service).filter(|task| task.gateway_endpoint().is_some()).count();
+    let status = if let Some(reason) = route.and_then(|route| disabled_reason(store, route)) {
+        format!("disabled: {reason}")
+    } else {
+        let problems: Vec<_> = nodes.iter().filter_map(|node| node_problem(node, route)).collect();
+        let serving = nodes.len() - problems.len();
+        warnings.extend(problems);
+        match route {
+            _ if serving == 0 => "no gateway".to_owned(),
+            Some(route) if lacks_certificate(store, route) => "no valid certificate".to_owned(),
+            _ if backends == 0 && route.is_none_or(|it| it.options.redirect.is_none()) => {
+                "no backend".to_owned()
+            }
+            _ if serving < nodes.len() => format!("on {serving} of {} nodes", nodes.len()),
+            _ => "ready".to_owned(),
+        }
+    };
+    RouteSummary { service: service.spec.name.to_string(), backends, status, ..RouteSummary::default() }
+}

@@ -1,0 +1,199 @@
+//! Tests the validation of routes, and that updates and rollbacks do not open them.
+
+use super::*;
+use crate::content::{ContentSpec, Data};
+use crate::id::SecretKind;
+use crate::label::Labels;
+use crate::testing::VirtualCluster;
+
+/// Parses `KEY=VALUE` entries between spaces. A key lacks `mesh.`, and a leading dot stands for `route.`.
+fn labels(text: &str) -> Labels {
+    let entries = text.split(' ').filter_map(|entry| entry.split_once('='));
+    entries.map(|(key, value)| (format!("mesh.{key}").replace("..", ".route."), value.to_owned())).collect()
+}
+
+fn routed(name: &str, text: &str) -> ServiceSpec {
+    ServiceSpec { labels: labels(text).into(), ..service_spec(name, 1) }
+}
+
+fn secret(name: &str) -> ContentSpec {
+    let text =
+        if name == "plain" { "me:hunter2".to_owned() } else { format!("me:$2y$05${}", "a".repeat(53)) };
+    ContentSpec { name: name.parse().unwrap(), labels: Labels::new(), data: Data::new(text.into_bytes()) }
+}
+
+#[track_caller]
+fn assert_refused<T: std::fmt::Debug>(result: Result<T, Refusal>, expected: &str) {
+    let message = result.expect_err(expected).to_string();
+    assert!(message.contains(expected) && !message.contains("hunter2"), "{expected}: {message}");
+}
+
+impl Fixture {
+    fn with_passwords() -> Self {
+        let mut fixture = Self::new();
+        for name in ["one", "two", "plain"] {
+            let created =
+                create_content::<SecretKind>(&fixture.store, secret(name), AT, &mut fixture.entropy);
+            fixture.apply(&created.unwrap().1);
+        }
+        fixture
+    }
+
+    fn relabel(&mut self, id: ServiceId, text: &str) -> Result<(), Refusal> {
+        self.update(id, |spec| spec.labels = labels(text).into())
+    }
+
+    fn undo(&mut self, id: ServiceId) -> Result<(), Refusal> {
+        let version = self.store.service(id).unwrap().meta.version;
+        rollback_service(&self.store, id, version, AT).map(|transaction| self.apply(&transaction))
+    }
+
+    fn configure_gateway(&mut self, text: &str) -> Result<(), Refusal> {
+        let spec = Some(ClusterSpec { labels: labels(text).into(), ..ClusterSpec::default() });
+        let version = self.store.cluster().unwrap().meta.version;
+        let request = UpdateCluster { version, spec, ..UpdateCluster::default() };
+        update_cluster(&self.store, request, AT).map(|transaction| self.apply(&transaction))
+    }
+
+    /// Returns `ROUTE=SECRET` for each route.
+    fn passwords(&self, id: ServiceId) -> String {
+        let routes = &self.store.service(id).unwrap().spec.routing().routes;
+        assert!(routes.iter().all(|it| it.disabled.is_none()), "{routes:?}");
+        let shown =
+            routes.iter().map(|it| format!("{it}={}", it.options.basic_auth.as_deref().unwrap_or("")));
+        shown.collect::<Vec<_>>().join(" ")
+    }
+}
+
+#[test]
+fn invalid_routes_are_refused() {
+    let mut fixture = Fixture::with_passwords();
+    fixture.service(routed("old", "https=b/x:80 .redirect=a fallback=http:80")).unwrap();
+    for (text, expected) in [
+        ("http=B./x/:81", "b/x is already in use by service old"),
+        ("fallback=https:443", "the fallback is already in use"),
+        ("https=a", "HOST[/PATH]:PORT"),
+        ("http=a:81", "two ports"),
+        (&format!("https={}", ["a:80"; 101].join(",")), "at most 100"),
+        (".basic-auth=", "name of a secret"),
+        (".basic-auth=me:hunter2", "name of a secret"),
+        (".basic-auth=nope", "nope"),
+        (".basic-auth=plain", "line 1 is not USER:HASH"),
+        (".basic-auth@a/admin=one", "no such route"),
+        (".basicauth=one", "not a known"),
+        (".clients@a=10.0.0.1/8", "without host bits"),
+        (".strip-prefix=on", "no route with a path"),
+        (".forward-auth-headers=User", "no route with forward-auth"),
+        (".request-headers=Content-Length:0", "manages the header"),
+        (".response-headers=A:b\rc", "printable ASCII"),
+        (".redirect=*.b", "without a wildcard"),
+        (".redirect=b", "loop"),
+        ("https=*.c:80 .redirect=www.c", "loop"),
+        ("clients=10.0.0.0/8:443", "own port, 80"),
+    ] {
+        assert_refused(fixture.service(routed("new", &format!("https=a:80 {text}"))), expected);
+    }
+    assert_refused(fixture.service(routed("new", ".compress=on")), "applies to no route");
+    let mut on_host = routed("new", "https=a:80");
+    assert_refused(validate::service(&mut on_host, None, 2), "cluster version 3");
+    on_host.task.container.options.host_network = true;
+    assert_refused(fixture.service(on_host), "host network");
+}
+
+#[test]
+fn unusable_stored_label_disables_routes() {
+    for text in [".clients=?", ".clients@a=?", ".clients@b=::1", ".future=on", "https=a:80,?"] {
+        assert!(
+            routed("web", &format!("https=a:80 {text}")).routing().routes[0].disabled.is_some(),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn gateway_ports_conflict_in_every_order() {
+    let mut fixture = Fixture::new();
+    let proxy = || publishing("proxy", &[port(443, PublishMode::Ingress, Protocol::Tcp)]);
+    let (_, racing) = create_service(&fixture.store, routed("web", "http=a:80"), AT, &mut Seeded(9)).unwrap();
+    let id = fixture.service(proxy()).unwrap();
+    assert!(fixture.store.clone().apply(99, &racing).is_err());
+    assert_refused(fixture.service(routed("web", "http=a:80")), "proxy publishes port 443");
+    assert_refused(fixture.relabel(id, "fallback=https:443"), "proxy publishes port 443");
+    fixture.update(id, |spec| *spec = routed("proxy", "fallback=https:443")).unwrap();
+    fixture.service(routed("web", "http=a:80")).unwrap();
+    assert_refused(fixture.undo(id), "needs for service web");
+    fixture.configure_gateway("gateway.https-port=8443").unwrap();
+    fixture.configure_gateway("").unwrap();
+    fixture.undo(id).unwrap();
+    assert_refused(fixture.configure_gateway("gateway.http-port=443"), "published by service proxy");
+    assert_refused(fixture.configure_gateway("gateway.constraint=node.hostname!=a"), "could change its own");
+}
+
+#[test]
+fn updates_and_rollbacks_keep_authentication() {
+    for (first, second, updated, rolled_back) in [
+        ("https=a:1", "https=a:1 .basic-auth=one", "a=one", "a=one"),
+        ("https=a:1 .basic-auth=one", "https=b:1", "b=one", "a=one"),
+        ("https=a:1 .basic-auth=one", "", "", "a=one"),
+        ("https=a:1 .basic-auth@a=one", "https=a:1", "a=one", "a=one"),
+        ("https=a:1 .basic-auth=one", "https=a:1 .basic-auth=two", "a=two", "a=two"),
+        ("https=a:1 .basic-auth=one", "https=a:1 .basic-auth=(unset)", "a=", "a=one"),
+        ("https=a:1", "https=a:1,a/x:1 .basic-auth@a/x=one", "a= a/x=one", "a= a/x=one"),
+        ("https=a:1", "https=a:1,a/x:1 .basic-auth=one .basic-auth@a=off", "a= a/x=one", "a= a/x=one"),
+        ("https=a:1", "https=a/x:1 .basic-auth@a/x=one", "a/x=one", "a= a/x=one"),
+        ("https=a:1,a/x:1 .basic-auth=one .basic-auth@a/x=off", "https=a:1", "a=one", "a=one a/x=one"),
+        ("https=a:1,a/x:1 .basic-auth@a/x=one", "https=a:1 .basic-auth@a/x=(unset)", "a=", "a= a/x=one"),
+    ] {
+        let mut fixture = Fixture::with_passwords();
+        let id = fixture.service(routed("web", first)).unwrap();
+        fixture.relabel(id, second).unwrap();
+        assert_eq!(fixture.passwords(id), updated, "{first} -> {second}");
+        fixture.undo(id).unwrap();
+        assert_eq!(fixture.passwords(id), rolled_back, "{first} -> {second}");
+        assert_eq!(fixture.store.service(id).unwrap().spec_version, 1, "no task is replaced");
+    }
+}
+
+#[test]
+fn omitted_or_moved_route_is_not_opened() {
+    let mut fixture = Fixture::with_passwords();
+    let id = fixture.service(routed("web", "https=a:1,a/x:1 .basic-auth@a/x=one")).unwrap();
+    assert_refused(fixture.relabel(id, "https=a:1"), "lacks this restriction");
+    let rename = |text| {
+        crate::policy::check_port_takeover(
+            &fixture.store,
+            &fixture.store,
+            &routed("new", text),
+            &labels(text),
+        )
+    };
+    assert_refused(rename("https=a/x:1"), "moves here from service web");
+    assert_refused(rename("https=a:1"), "lacks this restriction");
+    rename("https=a:1,a/x:1 .basic-auth=two").unwrap();
+}
+
+#[test]
+fn only_gateway_nodes_receive_passwords() {
+    let mut cluster = VirtualCluster::new(3, 1);
+    let holders = |cluster: &mut VirtualCluster| {
+        cluster.run_for(Duration::from_secs(1));
+        cluster.check_assignments();
+        cluster.store.nodes().filter(|node| !cluster.assignments(node.id).secrets.is_empty()).count()
+    };
+    let users = cluster.create_content::<SecretKind>(secret("one")).unwrap();
+    assert_eq!(holders(&mut cluster), 0);
+    let web = cluster.create_service(routed("web", "https=a:80 .basic-auth=one")).unwrap();
+    assert_eq!(holders(&mut cluster), 3);
+    assert_refused(cluster.remove_content(users), "web");
+    cluster
+        .update_cluster(|spec| spec.labels.extend(labels("gateway.constraint=node.labels.edge==1")))
+        .unwrap();
+    assert_eq!(holders(&mut cluster), 0);
+    let edge = NodeId::from_bits(2);
+    cluster.update_node(edge, |spec| spec.labels.extend([("edge".to_owned(), "1".to_owned())])).unwrap();
+    assert_eq!(holders(&mut cluster), 1);
+    let set = cluster.assignments(edge);
+    assert!(set.route_secret("one").is_some() && set.without_contents().route_secret("one").is_none());
+    cluster.remove_service(web).unwrap();
+    assert_eq!(holders(&mut cluster), 0);
+}

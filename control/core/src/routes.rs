@@ -1,0 +1,257 @@
+//! Checks a service's routes against the rest of its spec and the cluster. [`crate::label::Routes`] parses them.
+
+pub(crate) mod access;
+
+use std::collections::BTreeSet;
+
+use mesh_route::{Host, Prefix, Route, Scheme, Users};
+
+use crate::label::{self, GatewayValues, OFF, excerpt, option_for, route_option};
+use crate::object::Service;
+use crate::port::{DYNAMIC_PORTS, Protocol};
+use crate::refusal::Refusal;
+use crate::spec::{Constraint, ConstraintKey, ServiceSpec};
+use crate::store::{ObjectKind, Store, UniqueValue};
+
+/// Maximum number of redirects in a row.
+const REDIRECTS_MAX: usize = 8;
+
+fn invalid(key: &str, reason: impl Into<String>) -> Refusal {
+    Refusal::invalid(format!("label {key}"), reason)
+}
+
+/// Fails if `spec` adds an option without effect. An option of the `stored` spec may outlive its routes.
+pub(crate) fn check_options(spec: &ServiceSpec, stored: Option<&ServiceSpec>) -> Result<(), Refusal> {
+    match idle_options(spec).find(|(key, _)| stored.is_none_or(|old| !old.labels.contains_key(*key))) {
+        Some((key, need)) => {
+            Err(invalid(key, format!("the option applies to no {need}; add one, or remove the label")))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns the key of each option that has no effect, and the kind of route that the option needs.
+fn idle_options(spec: &ServiceSpec) -> impl Iterator<Item = (&String, &'static str)> {
+    spec.labels.iter().filter(|(_, value)| *value != OFF).filter_map(|(key, _)| {
+        let (option, suffix) = route_option(key)?;
+        let (need, suits): (_, fn(&Route) -> bool) = match option {
+            label::HSTS | label::CERTIFICATE => ("HTTPS route", |it| it.scheme != Scheme::Http),
+            label::STRIP_PREFIX => ("route with a path", |it| !it.path.as_str().is_empty()),
+            label::FORWARD_AUTH_HEADERS => {
+                ("route with forward-auth", |it| it.options.forward_auth.is_some())
+            }
+            _ => ("route", |_| true),
+        };
+        let applies = |route: &Route| suits(route) && suffix.is_none_or(|name| name == route.to_string());
+        (!spec.routing().routes.iter().any(applies)).then_some((key, need))
+    })
+}
+
+/// Checks the new spec of a creation, an update or a rollback. Fails if it conflicts with another service or the
+/// gateway, if a secret is unusable, or if redirects form a loop.
+pub(crate) fn check(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
+    if spec.uses_gateway() && spec.task.container.options.host_network {
+        let reason =
+            "the gateway cannot reach tasks on the host network; use an overlay network, or no network";
+        return Err(Refusal::invalid("route", reason));
+    }
+    match store.route_conflict(spec) {
+        None => {}
+        Some((UniqueValue::Port(port, _), other)) => {
+            let (publisher, routed) =
+                if spec.publishes_tcp(port.get()) { (spec, other) } else { (other, spec) };
+            let reason = format!(
+                "service {} publishes port {port}, which the gateway needs for service {}; use a route or the label \
+                 {} instead of that port, or move the gateway with `meshctl swarm update --gateway-http-port PORT \
+                 --gateway-https-port PORT`",
+                publisher.name,
+                routed.name,
+                label::FALLBACK
+            );
+            return Err(Refusal::invalid("ports", reason));
+        }
+        Some((what, other)) => {
+            let reason = format!("{what} is already in use by service {}; remove it there first", other.name);
+            return Err(Refusal::invalid("route", reason));
+        }
+    }
+    // A problem that another change has caused must not stop an unrelated update.
+    let stored = store.service_by_name(spec.name.as_str()).map(|it| &it.spec.labels.parsed().routes);
+    if stored == Some(&spec.labels.parsed().routes) {
+        return Ok(());
+    }
+    check_secrets(store, spec)?;
+    spec.routing().routes.iter().try_for_each(|route| check_redirect(store, spec, route))
+}
+
+fn check_secrets(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
+    let routes = &spec.labels.parsed().routes;
+    for name in routes.secrets().collect::<BTreeSet<_>>() {
+        let found = store.secrets().by_name(name).filter(|it| it.spec.name.as_str() == name);
+        let missing = || Refusal::ReferencesMissing { kind: ObjectKind::Secret, names: vec![excerpt(name)] };
+        let secret = found.ok_or_else(missing)?.spec.view();
+        let unusable = |reason: String| Refusal::invalid(format!("secret {name}"), reason);
+        let text = str::from_utf8(secret.data.expose()).ok().filter(|_| !secret.is_template);
+        let text =
+            text.ok_or_else(|| unusable("a route needs UTF-8 text that is not a template".to_owned()))?;
+        if routes.password_secrets().any(|it| it == name) {
+            text.parse::<Users>().map_err(|error| unusable(error.to_string()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the one of `routes` that receives the requests for `host` and `path`.
+fn covering<'a>(
+    routes: impl IntoIterator<Item = &'a Route>,
+    host: &Host,
+    path: &Prefix,
+) -> Option<&'a Route> {
+    let wildcard = host.wildcard();
+    let of_host = routes.into_iter().filter(|it| it.host == *host || Some(&it.host) == wildcard.as_ref());
+    let matching = of_host.filter(|it| it.path.strip(path.as_str()).is_some());
+    matching.max_by_key(|it| (it.path.as_str().len(), !it.host.is_wildcard()))
+}
+
+fn check_redirect(store: &Store, spec: &ServiceSpec, route: &Route) -> Result<(), Refusal> {
+    let Some(target) = &route.options.redirect else { return Ok(()) };
+    let candidates = |host: &Host| {
+        let others = store.candidate_routes(host).filter(|(service, _)| service.spec.name != spec.name);
+        others.map(|(_, route)| route).chain(&spec.routing().routes)
+    };
+    let paths: BTreeSet<_> =
+        candidates(target).filter(|it| it.options.redirect.is_some()).map(|it| &it.path).collect();
+    for path in paths {
+        let mut hosts = std::iter::successors(Some(&route.host), |host| {
+            covering(candidates(host), host, path)?.options.redirect.as_ref()
+        });
+        if hosts.nth(REDIRECTS_MAX + 1).is_some() {
+            let reason = format!(
+                "the redirect from {route} to {target} leads to a loop; give {target} a route without a redirect, \
+                 and limit the option to one route with {}@HOST",
+                label::REDIRECT
+            );
+            return Err(invalid(label::REDIRECT, reason));
+        }
+    }
+    Ok(())
+}
+
+/// Checks the gateway's settings against each other and the published ports.
+pub(crate) fn check_settings(store: &Store, values: &GatewayValues) -> Result<(), Refusal> {
+    for (key, port) in [label::GATEWAY_HTTP_PORT, label::GATEWAY_HTTPS_PORT].into_iter().zip(values.ports()) {
+        let user = match store.tcp_publishers(port).next().filter(|_| store.has_gateway()) {
+            Some(service) => format!("is published by service {}", service.spec.name),
+            None if values.http_port == values.https_port => "cannot serve both HTTP and HTTPS".to_owned(),
+            None if port == 2377 => "is reserved for cluster management".to_owned(),
+            None if DYNAMIC_PORTS.contains(&port) => {
+                "is in the range for automatically published ports".to_owned()
+            }
+            None => continue,
+        };
+        return Err(invalid(key, format!("port {port} {user}; choose another port")));
+    }
+    if values.proxy_protocol && values.trusted_proxies.is_empty() {
+        return Err(invalid(
+            label::GATEWAY_PROXY_PROTOCOL,
+            "list the proxies with --gateway-trusted-proxies",
+        ));
+    }
+    let reason = match values.constraint.as_ref().map(|text| text.parse().map(|it: Constraint| it.key)) {
+        None | Some(Ok(ConstraintKey::NodeId | ConstraintKey::NodeRole | ConstraintKey::NodeLabel(_))) => {
+            return Ok(());
+        }
+        Some(Ok(key)) => format!(
+            "a node could change its own {key} to receive the private keys; use node.labels.KEY, node.role or node.id"
+        ),
+        Some(Err(error)) => error.to_string(),
+    };
+    Err(invalid(label::GATEWAY_CONSTRAINT, reason))
+}
+
+/// Returns the reason why `route` responds with status 503, as far as the store shows it.
+pub fn disabled_reason(store: &Store, route: &Route) -> Option<String> {
+    let secret = route.options.basic_auth.as_ref().filter(|name| store.secrets().by_name(name).is_none());
+    let auth = route.options.forward_auth.as_ref().filter(|auth| {
+        let service = store.service_by_name(&auth.service).filter(|it| it.spec.name.as_str() == auth.service);
+        !service.is_some_and(|it| it.spec.routing().ports().any(|port| port == auth.port))
+    });
+    let auth = auth
+        .map(|it| format!("the authentication service {} has no route to port {} yet", it.service, it.port));
+    route.disabled.clone().or(secret.map(|name| format!("the secret {name} does not exist"))).or(auth)
+}
+
+/// Returns the warning that no node runs the gateway, if that is the case although a route exists.
+pub fn no_gateway_warning(store: &Store) -> Option<&'static str> {
+    (store.has_gateway() && store.gateway_nodes().next().is_none()).then_some(
+        "no node matches the gateway's constraint; see `meshctl swarm update --gateway-constraint`",
+    )
+}
+
+/// Returns the messages for a user whose request for `service` has changed the store from `before` to `after`.
+pub fn warnings(before: &Store, after: &Store, service: &Service) -> Vec<String> {
+    let (spec, old) = (&service.spec, before.service(service.id));
+    let mut all: Vec<_> =
+        idle_options(spec).map(|(key, need)| format!("label {key} applies to no {need}")).collect();
+    all.extend(no_gateway_warning(after).filter(|_| spec.uses_gateway()).map(str::to_owned));
+    for route in &spec.routing().routes {
+        all.extend(
+            disabled_reason(after, route).map(|reason| format!("route {route} is disabled: {reason}")),
+        );
+        let replaced = old.filter(|old| old.spec_version != service.spec_version);
+        if replaced.and_then(|old| old.spec.route_like(route)).is_some_and(|it| it.port != route.port) {
+            all.push(format!(
+                "route {route} uses port {} at once, so requests can fail until all tasks listen on that port",
+                route.port
+            ));
+        }
+        if route.scheme != Scheme::Https && route.options.basic_auth.is_some() {
+            all.push(format!("route {route} accepts passwords over plain HTTP"));
+        }
+    }
+    let is_restricted = label::ACCESS_OPTIONS
+        .iter()
+        .any(|option| spec.routing().routes.iter().any(|route| restriction(spec, option, route).is_some()));
+    for port in service.endpoint.ports.iter().filter(|it| is_restricted && it.protocol == Protocol::Tcp) {
+        if spec.routing().ports().any(|it| it == port.target.get())
+            && !spec.labels.parsed().is_loopback_only(port.published.get(), false)
+        {
+            all.push(format!(
+                "the published port {} bypasses the access options of the routes",
+                port.published
+            ));
+        }
+    }
+    for node in after.gateway_nodes().filter(|_| spec.uses_gateway() && !before.has_gateway()) {
+        let mut tcp = node.description.listening.iter().filter(|(_, protocol)| *protocol == Protocol::Tcp);
+        all.extend(tcp.find(|(port, _)| after.gateway_ports().contains(&port.get())).map(|(port, _)| {
+            format!(
+                "a process on node {} uses the gateway's port {port}; see `meshctl route ls`",
+                node.description.hostname
+            )
+        }));
+    }
+    all.iter().map(|text| format!("warning: {text}")).chain(key_notice(before, after, spec)).collect()
+}
+
+/// Names the nodes that receive private keys, if `spec` has the cluster's first HTTPS route.
+fn key_notice(before: &Store, after: &Store, spec: &ServiceSpec) -> Option<String> {
+    let has_https = |spec: &ServiceSpec| spec.routing().routes.iter().any(|it| it.scheme != Scheme::Http);
+    if !has_https(spec) || before.routed_services().any(|it| has_https(&it.spec)) {
+        return None;
+    }
+    let mut names: Vec<_> = after.gateway_nodes().map(|node| node.description.hostname.as_str()).collect();
+    names.sort_unstable();
+    (!names.is_empty()).then(|| {
+        format!(
+            "These nodes run the gateway and receive the private keys of all HTTPS routes: {}. To select the nodes, \
+             use `meshctl swarm update --gateway-constraint`.",
+            names.join(", ")
+        )
+    })
+}
+
+/// Returns the key and the value of the label with which `spec` turns `option` on for `route`.
+fn restriction<'a>(spec: &'a ServiceSpec, option: &str, route: &Route) -> Option<(&'a String, &'a String)> {
+    option_for(&spec.labels, option, &route.to_string()).filter(|(_, value)| *value != OFF)
+}

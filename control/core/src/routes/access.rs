@@ -1,0 +1,133 @@
+//! Keeps the [`ACCESS_OPTIONS`] of routes in updates and rollbacks, so that only an explicit request opens a route.
+
+use mesh_route::{Route, Scheme};
+
+use super::{covering, invalid, restriction};
+use crate::label::{self, ACCESS_OPTIONS, Labels, OFF, STACK, UNSET, is_access_option, route_option};
+use crate::refusal::Refusal;
+use crate::spec::ServiceSpec;
+use crate::store::Store;
+
+/// Returns the labels of `spec` that turn an access option on.
+pub(crate) fn restrictions(spec: &ServiceSpec) -> impl Iterator<Item = (&String, &String)> {
+    spec.labels.iter().filter(|(key, value)| is_access_option(key) && *value != OFF)
+}
+
+/// Sets the label `key` of `to` to a `value` of `from`, unless the key names a route that `to` does not have.
+fn copy(from: &ServiceSpec, to: &mut ServiceSpec, key: &str, value: &str) {
+    let Some((option, suffix)) = route_option(key) else { return };
+    let stack = from.labels.get(STACK);
+    let value = match value.strip_prefix("http://").filter(|rest| !rest.starts_with('/')) {
+        // In another stack, the name would mean another service.
+        Some(rest) if option == label::FORWARD_AUTH && stack != to.labels.get(STACK) => {
+            format!("http:///{}{rest}", stack.map(|stack| format!("{stack}_")).unwrap_or_default())
+        }
+        _ => value.to_owned(),
+    };
+    if to.labels.get(key) != Some(&value)
+        && suffix.is_none_or(|name| to.routing().routes.iter().any(|it| it.to_string() == name))
+    {
+        to.labels.insert(key.to_owned(), value);
+    }
+}
+
+/// Returns the wider route of `new` that takes the requests of `route` over, if `new` removes `route` and the wider
+/// route does not get `option` from the same label or with the same value.
+fn uncovered_by<'a>(
+    current: &ServiceSpec,
+    new: &'a ServiceSpec,
+    option: &str,
+    route: &Route,
+) -> Option<&'a Route> {
+    let (key, value) = restriction(current, option, route).filter(|_| new.route_like(route).is_none())?;
+    let wider = covering(&new.routing().routes, &route.host, &route.path)?;
+    restriction(new, option, wider).is_none_or(|it| it.0 != key && it.1 != value).then_some(wider)
+}
+
+/// Gives `wanted` the access options of `current` that it omits. Fails if it omits a restricted route whose requests
+/// would then reach the service through another route.
+pub(crate) fn keep_in_update(current: &ServiceSpec, wanted: &mut ServiceSpec) -> Result<(), Refusal> {
+    for (key, value) in restrictions(current) {
+        if !wanted.labels.contains_key(key) {
+            copy(current, wanted, key, value);
+        }
+    }
+    let is_lifted = |key: &str| wanted.labels.get(key).is_some_and(|it| it == UNSET || it == OFF);
+    for (route, option) in
+        current.routing().routes.iter().flat_map(|it| ACCESS_OPTIONS.map(|option| (it, option)))
+    {
+        let Some(wider) = uncovered_by(current, wanted, option, route) else { continue };
+        let key = format!("{option}@{route}");
+        if !is_lifted(&key) && restriction(current, option, route).is_some_and(|it| !is_lifted(it.0)) {
+            let reason = format!(
+                "without the route {route}, its requests would use the route {wider}, which lacks this restriction; \
+                 keep the route, or set the label to {UNSET:?}"
+            );
+            return Err(invalid(&key, reason));
+        }
+    }
+    Ok(())
+}
+
+/// Adds the restrictions of `current` to the spec that a rollback restores. Where only `restored` has an option, that
+/// option returns. A restricted route stays if a wider route would otherwise serve its requests.
+pub(crate) fn keep_in_rollback(current: &ServiceSpec, restored: &mut ServiceSpec) {
+    let previous = restored.clone();
+    restrictions(current).for_each(|(key, value)| copy(current, restored, key, value));
+    let mut outer_first: Vec<_> = current.routing().routes.iter().collect();
+    outer_first.sort_by_key(|it| (it.path.as_str().len(), !it.host.is_wildcard()));
+    for route in &previous.routing().routes {
+        restrict(current, &previous, restored, route);
+    }
+    for route in outer_first {
+        let wider = ACCESS_OPTIONS.iter().find_map(|option| uncovered_by(current, restored, option, route));
+        let Some(&Route { port, scheme, .. }) = wider else { continue };
+        for (key, other) in [(label::HTTPS, Scheme::Http), (label::HTTP, Scheme::Https)] {
+            if let Some(list) = restored.labels.get(key).filter(|_| scheme != other) {
+                restored.labels.insert(key.to_owned(), format!("{list},{route}:{port}"));
+            }
+        }
+        restrict(current, &previous, restored, route);
+    }
+}
+
+/// Gives `route` of `restored` the restrictions that its requests have in `current`.
+fn restrict(current: &ServiceSpec, previous: &ServiceSpec, restored: &mut ServiceSpec, route: &Route) {
+    let Some(serving) = covering(&current.routing().routes, &route.host, &route.path) else { return };
+    for option in ACCESS_OPTIONS {
+        let [now, before, planned] = [(current, serving), (previous, route), (&*restored, route)]
+            .map(|(spec, route)| restriction(spec, option, route).map(|(_, value)| value.clone()));
+        let key = format!("{option}@{route}");
+        // A route that returns with its own restriction keeps it.
+        let returns =
+            current.route_like(route).is_none() && before.is_some() && previous.labels.contains_key(&key);
+        if now != planned && !returns && (now.is_some() || before.is_none()) {
+            copy(current, restored, &key, now.as_deref().unwrap_or(OFF));
+        }
+    }
+}
+
+/// Fails if a deployment moves a restricted route from another service to `planned`, for example by renaming the
+/// service, and the request's labels `wanted` neither restrict nor explicitly open the route.
+pub(crate) fn check_takeover(before: &Store, planned: &ServiceSpec, wanted: &Labels) -> Result<(), Refusal> {
+    for route in &planned.routing().routes {
+        let mut owners = before.host_routes(&route.host).filter(|(_, it)| it.path == route.path);
+        let Some((old, _)) = owners.find(|(it, _)| it.spec.name != planned.name) else { continue };
+        let is_set = |key: &str| wanted.contains_key(key) || planned.labels.contains_key(key);
+        for option in ACCESS_OPTIONS.into_iter().chain([label::CLIENTS]) {
+            if let Some((key, value)) = restriction(&old.spec, option, route)
+                && !is_set(option)
+                && !is_set(&format!("{option}@{route}"))
+            {
+                let reason = format!(
+                    "route {route} moves here from service {}, which restricts it with {key}={value:?}; restrict it \
+                     here too, or set the label to {UNSET:?} to open it",
+                    old.spec.name
+                );
+                return Err(invalid(key, reason));
+            }
+        }
+        keep_in_update(&old.spec, &mut ServiceSpec { labels: wanted.clone().into(), ..planned.clone() })?;
+    }
+    Ok(())
+}
