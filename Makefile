@@ -28,7 +28,7 @@ AS_ROOT := $(if $(SUDO),$(RUNNER)='$(SUDO)')
 
 # The test programs that need no root, except for the tests in modules named `needs_root`.
 UNPRIVILEGED_TESTS := --lib --bins \
-    $(addprefix --test ,captured copies daemon orchestration server sim structure transport whoami)
+    $(addprefix --test ,captured copies daemon gateway orchestration server sim structure transport whoami)
 
 .PHONY: help
 help: ## list the available targets
@@ -120,7 +120,7 @@ NETWORK_TESTS := doctor:: egress:: encryption:: ingress:: interfaces:: isolation
 test-full: export MESH_LONG := 1
 test-full: export MESH_LAB_TMPFS := false
 test-full: export NEXTEST_PROFILE := full
-test-full: test test-upgrade test-clients test-traffic test-encryption test-dashboard ## run `test` and `test-lab` with all repetitions, `test-upgrade`, `test-clients`, `test-traffic`, `test-encryption`, `test-dashboard`, and the lab tests on Docker, with XDP and with direct replies (takes hours)
+test-full: test test-upgrade test-clients test-traffic test-encryption test-gateway test-dashboard ## run `test` and `test-lab` with all repetitions, `test-upgrade`, `test-clients`, `test-traffic`, `test-encryption`, `test-gateway`, `test-dashboard`, and the lab tests on Docker, with XDP and with direct replies (takes hours)
 	@echo '==> running the lab tests on the Docker runtime'
 	@MESH_RUNTIME=docker $(AS_ROOT) $(TEST) --test lab
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored compose_directories::
@@ -153,6 +153,13 @@ test-encryption: root ## capture an encrypted cluster's traffic, and switch, upg
 	@cargo build $(WORKSPACE) --bins --test lab
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture cluster_encryption:: upgrade::encryption_
 	@MESH_LAB_ENCRYPTION=on $(AS_ROOT) $(TEST) --test lab -- failover:: ingress:: lost_nodes:: policy_bypass:: vip:: weights::
+
+.PHONY: test-gateway
+test-gateway: export MESH_LAB_TMPFS ?= true
+test-gateway: root ## test the gateway with pebble, Chromium, testssl.sh, Caddy and HAProxy, and under updates and floods
+	@.ci/setup gateway
+	@cargo build $(WORKSPACE) --bins --test lab --test gateway
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test gateway --test lab -- --ignored --nocapture gateway_
 
 .PHONY: test-dashboard
 test-dashboard: export MESH_LAB_TMPFS ?= true

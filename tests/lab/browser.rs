@@ -45,12 +45,18 @@ fn send(lab: &Lab, method: &str, path: &str, body: &Value) -> Option<Value> {
 }
 
 impl<'a> Browser<'a> {
-    pub fn start(lab: &'a Lab) -> Self {
-        let spawn = || Command::new("chromedriver").arg("--port=9515").stdout(Stdio::null()).spawn();
+    /// Starts a browser that trusts the certificates under `home`, and resolves `*.example.com` to n2.
+    pub fn start(lab: &'a Lab, home: &Path) -> Self {
+        let spawn = || {
+            Command::new("chromedriver").arg("--port=9515").env("HOME", home).stdout(Stdio::null()).spawn()
+        };
         let driver = KillOnDrop(lab.client(spawn).expect("`make test-dashboard` installs chromedriver"));
         lab.wait("chromedriver to listen", || send(lab, "GET", "/status", &json!({})));
         let capabilities = json!({
-            "goog:chromeOptions": {"args": ["--headless", "--no-sandbox", "--no-proxy-server", "--hide-scrollbars"]},
+            "goog:chromeOptions": {"args": [
+                "--headless", "--no-sandbox", "--no-proxy-server", "--hide-scrollbars",
+                "--host-resolver-rules=MAP *.example.com 192.0.2.12",
+            ]},
             "goog:loggingPrefs": {"browser": "ALL"},
         });
         let session =

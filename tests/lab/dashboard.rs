@@ -72,7 +72,7 @@ impl<'a> Viewer<'a> {
             .env("DOCKER_CONFIG", dir.path().join("docker"));
         let mut server = KillOnDrop(lab.client(|| command.stdout(Stdio::piped()).spawn()).unwrap());
         let url = BufReader::new(server.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-        Self { lab, browser: Browser::start(lab), url, _server: server, _certificates: dir }
+        Self { lab, browser: Browser::start(lab, dir.path()), url, _server: server, _certificates: dir }
     }
 
     /// Waits until the page has loaded and shows each of `texts`.

@@ -16,7 +16,7 @@ use crate::traffic::{assert_no_failures, paced};
 
 /// Deploys the example stack with the gateway in place of nginx. The stop signal ends the front end at once, and n3
 /// runs nothing else.
-fn deploy(lab: Lab) -> (Shop, Authority) {
+pub fn deploy(lab: Lab) -> (Shop, Authority) {
     lab.must("node update --availability pause n3");
     let (shop, authority) = (Shop::deployed(lab, ""), Authority::new());
     let lab = &shop.lab;

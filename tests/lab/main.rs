@@ -42,6 +42,7 @@ mod firewall;
 mod flow_budgets;
 mod gateway;
 mod gateway_guide;
+mod gateway_clients;
 mod gateway_process;
 mod gateway_updates;
 mod harness;

@@ -19,11 +19,13 @@ pub mod server;
 mod sockets;
 mod tls;
 
+use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use mesh_abi::addressing::TASK_CLIENT;
 use mesh_helper::server::Drain;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
@@ -40,7 +42,6 @@ pub const DRAIN_LIMIT: Duration = Duration::from_secs(30);
 const TICK: Duration = Duration::from_millis(100);
 
 /// The state that all connections share.
-#[derive(Default)]
 pub struct Gateway {
     routes: Arc<ArcSwap<Routes>>,
     /// The lock that orders the updates of `routes`.
@@ -51,8 +52,15 @@ pub struct Gateway {
 }
 
 impl Gateway {
+    /// Creates a gateway without routes. Call this before confining the process, because it reads the descriptor limit.
     pub fn new() -> Arc<Self> {
-        Arc::default()
+        Arc::new(Self {
+            routes: Arc::default(),
+            configuring: Mutex::default(),
+            clients: Clients::new().into(),
+            meter: Arc::default(),
+            is_draining: false.into(),
+        })
     }
 
     /// Applies `update` to all further requests, including those on open connections.
@@ -90,6 +98,9 @@ impl Gateway {
         loop {
             match listener.accept().await {
                 Ok((stream, peer)) => {
+                    // A task that calls its own node counts as that node, as it does on all other nodes.
+                    let is_task = peer.ip().to_canonical() == Ipv4Addr::from(TASK_CLIENT.get());
+                    let peer = if is_task { stream.local_addr().unwrap_or(peer) } else { peer };
                     let permit = self.clients.admit(peer.ip().to_canonical(), drain.clone());
                     tokio::spawn(connection::serve(Arc::clone(self), stream, permit, tls.clone()));
                 }

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mesh_helper::server::Drain;
+use nix::sys::resource::{Resource, getrlimit};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -38,6 +39,8 @@ pub struct Clients {
     connections: Mutex<HashMap<usize, Arc<Activity>>>,
     owners: Mutex<HashMap<IpAddr, Arc<Owner>>>,
     load: AtomicUsize,
+    /// [`LOAD_MAX`], or less if the descriptors would run out first.
+    capacity: usize,
     limited: Mutex<BTreeSet<IpAddr>>,
 }
 
@@ -73,6 +76,11 @@ fn owner_of(address: IpAddr) -> IpAddr {
 }
 
 impl Clients {
+    pub fn new() -> Self {
+        let descriptors = getrlimit(Resource::RLIMIT_NOFILE).ok().and_then(|(_, hard)| hard.try_into().ok());
+        Self { capacity: LOAD_MAX.min(descriptors.unwrap_or(usize::MAX) / 4 * 3), ..Self::default() }
+    }
+
     pub fn admit(self: &Arc<Self>, peer: IpAddr, drain: Drain) -> Arc<ConnectionPermit> {
         let state = State { peer, requests: 0, working: 0, deadline: Instant::now() + FIRST_REQUEST_TIMEOUT };
         let activity = Arc::new(Activity { closed: CancellationToken::new(), state: state.into() });
@@ -83,7 +91,7 @@ impl Clients {
 
     pub fn enforce_capacity(&self) {
         let load = self.load.load(Relaxed);
-        if load > LOAD_MAX || (load > SAFE_LOAD && heap_size() > HEAP_MAX) {
+        if load > self.capacity || (load > SAFE_LOAD && heap_size() > HEAP_MAX) {
             self.shed();
         }
     }
@@ -226,5 +234,35 @@ impl Drop for RequestPermit {
         self.connection.clients.load.fetch_sub(1, Relaxed);
         self.owner.requests.fetch_sub(1, Relaxed);
         self.owner.cancelled.fetch_add((!self.is_answered).into(), Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_gateway_closes_idle_connections_of_largest_prefix() {
+        let clients = Arc::new(Clients { capacity: 15, ..Clients::default() });
+        let admit = |peer: &str| clients.admit(peer.parse().unwrap(), Drain::default());
+        let kept = ["192.0.2.1", "192.0.2.1", "2001:db8::ffff"].map(admit);
+        let _busy = kept[2].request(kept[2].peer());
+        let flood: Vec<_> = (0..12).map(|host| admit(&format!("2001:db8::{host}"))).collect();
+        clients.enforce_capacity();
+        let closed =
+            |all: &[Arc<ConnectionPermit>]| all.iter().filter(|it| it.activity.closed.is_cancelled()).count();
+        assert_eq!((closed(&kept), closed(&flood), clients.take_limited()), (0, 2, vec![flood[0].peer()]));
+    }
+
+    #[test]
+    fn cancelled_requests_count_until_they_expire() {
+        let clients = Arc::new(Clients::new());
+        let proxy = clients.admit([192, 0, 2, 1].into(), Drain::default());
+        let cancel_all =
+            |client| std::iter::from_fn(|| proxy.request([203, 0, 113, client].into())).take(9999).count();
+        assert_eq!([1, 1, 2].map(cancel_all), [REQUESTS_MAX, 0, REQUESTS_MAX]);
+        clients.age();
+        assert_eq!(cancel_all(1), CANCELLATIONS_PER_SECOND);
+        assert!(!proxy.activity.closed.is_cancelled(), "other clients share the proxy's connection");
     }
 }

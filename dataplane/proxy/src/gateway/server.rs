@@ -33,9 +33,11 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(bound.map(Into::into))
     };
     mesh_helper::server::main::<Server, ()>(arguments, listen, |location, ()| {
-        let Some(path) = &location.netns else { return Ok(()) };
-        let entered = File::open(path).and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNET)?));
-        entered.map_err(Error::file("enter network namespace", path))
+        if let Some(path) = &location.netns {
+            let entered = File::open(path).and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNET)?));
+            entered.map_err(Error::file("enter network namespace", path))?;
+        }
+        Ok(Gateway::new())
     })
 }
 
@@ -52,13 +54,13 @@ impl Service for Server {
     const THREADS: RangeInclusive<usize> = 1..=8;
 
     type Helper = Launch;
-    type Resources = ();
+    type Resources = Arc<Gateway>;
     type Session = ();
 
-    fn start([http, https]: Descriptors, (): (), drain: &Drain) -> io::Result<Self> {
+    fn start([http, https]: Descriptors, gateway: Arc<Gateway>, drain: &Drain) -> io::Result<Self> {
         let listeners = (TcpListener::from_std(http.into())?, TcpListener::from_std(https.into())?);
         let table = Table::default().update(None).into();
-        let server = Self { gateway: Gateway::new(), table, configured: Arc::default() };
+        let server = Self { gateway, table, configured: Arc::default() };
         let (gateway, configured, pending) =
             (Arc::clone(&server.gateway), Arc::clone(&server.configured), drain.clone());
         drain.spawn("gateway listeners", async move {
