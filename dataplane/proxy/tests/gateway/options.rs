@@ -83,7 +83,7 @@ async fn client_lists_believe_only_trusted_proxies() {
     world.table.settings.proxy_protocol = true;
     let rules = mesh_policy::parse(mesh_policy::Label::Clients, "203.0.113.1", "").unwrap().into();
     world.edit("web", |web| {
-        web.clients = Some(mesh_policy::RuleList { label: mesh_policy::Label::Clients, rules, audit: false })
+        web.clients = Some(mesh_policy::RuleList { label: mesh_policy::Label::Clients, rules, audit: false });
     });
     for (client, status) in [("203.0.113.1", 200), ("203.0.113.2", 403)] {
         let text = format!(
