@@ -178,6 +178,7 @@ async fn services_use_new_secret_after_secret_is_rotated() {
     let old = r#"{"ID":"s0id","Spec":{"Name":"old","Labels":{"tier":"back"}}}"#;
     let daemon = FakeDaemon::new(&[
         ("GET /secrets", 200, &format!("[{old}]")),
+        ("GET /swarm", 200, "{}"),
         ("GET /services", 200, &format!("[{web},{other}]")),
         ("POST /secrets/create", 201, r#"{"ID":"s1id"}"#),
         ("POST /services/webid/update", 200, "{}"),

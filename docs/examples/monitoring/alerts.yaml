@@ -90,6 +90,18 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No task can start on volume {{ $labels.volume }} ({{ $labels.cause }}); run meshctl doctor"
+      - alert: MeshCertificateProblem
+        expr: max by (host, remedy) (mesh_certificate_problem) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.host }} needs a new certificate: {{ $labels.remedy }}; see meshctl certificate ls"
+      - alert: MeshCertificateExpiring
+        expr: max by (host) (mesh_certificate_expiry_timestamp_seconds) - time() < 7 * 86400 and on (host) mesh_certificate_problem
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "The certificate of {{ $labels.host }} expires in {{ $value | humanizeDuration }}; see meshctl certificate ls"
       - alert: MeshBackupOld
         expr: time() - max(mesh_backup_timestamp_seconds) > 2 * 86400
         for: 1h

@@ -13,7 +13,7 @@ use mesh_compose::NAMESPACE_LABEL;
 
 use super::create::read_data;
 use super::version::split_version;
-use crate::client::{Client, ContentKind, ImageOptions};
+use crate::client::{Client, ContentKind, ImageOptions, Rotate};
 use crate::commands::service::flags::WaitFlags;
 use crate::commands::service::flags::secret_config::ContentReference;
 use crate::commands::service::wait::{ServiceChange, wait_for_services};
@@ -64,8 +64,24 @@ pub async fn run(
     };
     let id = client.create_content(kind, &spec).await?;
     output.line(&spec.name)?;
+    if matches!(kind, ContentKind::Secret) {
+        rotate_dns_secret(&spec.name, client, output).await?;
+    }
     let old: Vec<String> = versions.into_values().map(|version| version.id).collect();
     roll_out(kind, &Replacement { old, id, name: spec.name }, args.wait, client, output).await
+}
+
+/// Makes ACME use the secret `name`, if it uses another version of that secret.
+async fn rotate_dns_secret(name: &str, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let mut swarm = client.swarm().await?;
+    if let Some(used) = swarm.spec.labels.get_mut(mesh_api::label::ACME_DNS_SECRET)
+        && split_version(used).0.eq_ignore_ascii_case(split_version(name).0)
+    {
+        name.clone_into(used);
+        client.update_swarm(swarm.version.index, &swarm.spec, Rotate::default()).await?;
+        output.note(&format!("ACME now uses the DNS credentials in {name}."));
+    }
+    Ok(())
 }
 
 /// Returns all versions of a secret or config, keyed by version number. `name` can be the name of any version.

@@ -103,6 +103,8 @@ impl Job {
             }
             Err(error) => (Err(error.into()), Duration::ZERO),
         };
+        // Delay the first request for a renewal window, so that a faulty window cannot cause a loop of orders.
+        let next_check = outcome.as_ref().map_or(Duration::ZERO, |it| it.not_after.since(now()) / 20);
         let stored = match outcome {
             Ok(issued) => {
                 tracing::info!("obtained an HTTPS certificate");
@@ -119,7 +121,7 @@ impl Job {
             // The back-off is not in the store, perhaps because the disk is full.
             sleep(retry_after.clamp(Duration::from_mins(1), Duration::from_hours(24))).await;
         }
-        Duration::ZERO
+        next_check.min(WINDOW_INTERVAL)
     }
 
     /// Moves the renewal into the window that the CA suggests.
