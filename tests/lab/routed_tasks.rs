@@ -34,7 +34,7 @@ fn is_refused(to: SocketAddrV4) -> bool {
 #[test]
 fn routed_tasks_are_isolated_and_encrypted() {
     let lab = Lab::with("netroute", &["--nodes", "2", "--encryption", "off"]);
-    lab.must("swarm update --default-policy deny");
+    lab.must("swarm update --policy deny");
     lab.must("network create -d overlay --internal -o encrypted safe");
     let networks = lab.must("network ls -q");
     let create = |name: &str, options: &str| {
@@ -67,6 +67,13 @@ fn routed_tasks_are_isolated_and_encrypted() {
     }
     let outside = || whoami(SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 11), 80)).unwrap_err().kind();
     assert_eq!([in_gateway(&lab, outside), inside(&lab, &bank, outside)], [ErrorKind::NetworkUnreachable; 2]);
+
+    for node in ["192.0.2.11", "192.0.2.12"] {
+        let own_url = || output(&format!("curl -sm 5 --noproxy '*' -H 'Host: shop.test' {node}"));
+        lab.wait("the task to reach its own URL", || {
+            inside(&lab, &shop, own_url).contains(&shop.id).then_some(())
+        });
+    }
 
     lab.must("service update --label-rm mesh.http shop");
     lab.wait_converged();
