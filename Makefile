@@ -241,7 +241,7 @@ bench: root build ## benchmark the release build against other systems; PARTS='n
 	@.ci/setup tests
 	@.ci/setup bench || echo 'bench: systems that could not be installed are skipped'
 	@echo '==> measuring (keep the machine idle)'
-	@MESH_BIN=$(abspath $(BIN)) $(AS_ROOT) cargo bench --locked -p mesh-tests --bench bench -- $(PARTS)
+	@PATH="$$PATH:$(TOOLS)/traefik/bin" MESH_BIN=$(abspath $(BIN)) $(AS_ROOT) cargo bench --locked -p mesh-tests --bench bench -- $(PARTS)
 
 .PHONY: lint
 lint: clippy ## run `clippy`, then check rustdoc, the client-only build and cargo-deny

@@ -94,11 +94,16 @@ impl Lab {
 
     /// Returns the resident memory of a node's meshd, in MiB.
     pub fn memory(&self, node: u8) -> Result<f64, BenchError> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid(node)?))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let kibibytes = line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<f64>().ok());
-        Ok(kibibytes.ok_or("no VmRSS in /proc")? / 1024.0)
+        memory(self.pid(node)?)
     }
+}
+
+/// Returns the resident memory of a process, in MiB.
+pub fn memory(pid: i32) -> Result<f64, BenchError> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let kibibytes = line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<f64>().ok());
+    Ok(kibibytes.ok_or("no VmRSS in /proc")? / 1024.0)
 }
 
 impl Drop for Lab {

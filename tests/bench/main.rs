@@ -9,6 +9,7 @@ mod changes;
 mod control;
 mod dns_lookups;
 mod dns_servers;
+mod gateway;
 mod http;
 mod lab;
 mod load;
@@ -57,7 +58,7 @@ type BenchError = Box<dyn Error + Send + Sync>;
 /// of results.
 type Part = (&'static str, &'static str, fn(&mut Vec<Row>) -> Result<(), BenchError>);
 
-const PARTS: [Part; 18] = [
+const PARTS: [Part; 20] = [
     ("dataplane: throughput vs plain routing", "others (× without mesh)", traffic::versus_routing),
     ("dataplane: foreign traffic", "", traffic::foreign),
     ("dataplane: traffic metrics", "", traffic::metrics),
@@ -76,6 +77,8 @@ const PARTS: [Part; 18] = [
     ("task lifecycle vs Docker Swarm", "Swarm", swarm::versus_swarm),
     ("DNS: server with 1,000 names", "others", dns_servers::versus_other_servers),
     ("DNS: lookups from a task", "DNS server", dns_lookups::from_a_task),
+    ("gateway: HTTPS requests", "others", gateway::versus_other_proxies),
+    ("gateway: route changes on three nodes", "", gateway::route_changes),
 ];
 
 fn main() {

@@ -1,0 +1,212 @@
+//! Benchmarks the HTTPS gateway against other reverse proxies, and measures how fast a route change takes effect.
+//!
+//! The other proxies run in the gateway's network namespace, so all proxies reach the same task over the same path.
+//! h2load connects to each proxy over a loopback interface. Only the proxy's own CPU time is counted.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpStream};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use mesh_dataplane::netns::Netns;
+use nix::sys::socket::{getsockopt, sockopt};
+use nix::time::clock_getcpuclockid;
+use nix::unistd::Pid;
+use serde_json::json;
+
+use crate::BenchError;
+use crate::lab::{Lab, TIMEOUT, memory, wait};
+use crate::table::{Row, Target, median_f64};
+
+/// Number of rounds, in each of which every proxy serves [`REQUESTS`] requests.
+const ROUNDS: usize = 5;
+/// Number of requests in a round.
+const REQUESTS: u32 = 8_000;
+/// h2load's options for 16 connections with 4,000 requests per second in total.
+const LOAD: &str = "--clients 16 --rps 250";
+
+/// The name, command and settings of each other proxy. All set the forwarding headers and reuse connections.
+const OTHERS: [(&str, &str, &str); 3] = [
+    (
+        "Traefik",
+        "traefik --entrypoints.web.address=:PORT --providers.file.filename=PORT.yml --global.checknewversion=false",
+        "{tls: {certificates: [{certFile: web.pem, keyFile: web.pem}]},
+          http: {routers: {web: {rule: 'Host(`web.test`)', service: web, tls: {}}},
+                 services: {web: {loadBalancer: {servers: [{url: 'http://TASK'}]}}}}}",
+    ),
+    (
+        "Caddy",
+        "caddy run --adapter caddyfile --config PORT.yml",
+        "{\n admin off\n auto_https off\n}\nweb.test:PORT {\n tls web.pem web.pem\n reverse_proxy TASK:80\n}\n",
+    ),
+    (
+        "HAProxy",
+        "haproxy -db -f PORT.yml",
+        "global\n maxconn 400\nlisten web\n mode http\n bind :PORT ssl crt web.pem alpn h2,http/1.1
+         option forwardfor\n http-reuse always\n server task TASK:80\n",
+    ),
+];
+
+/// A running proxy. Dropping the value stops the process, unless it is the gateway.
+struct Proxy {
+    name: &'static str,
+    netns: Netns,
+    port: u16,
+    pid: i32,
+    child: Option<Child>,
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        if let Some(child) = &mut self.child {
+            let _ = (child.kill(), child.wait());
+        }
+    }
+}
+
+impl Proxy {
+    /// Sends `requests` requests, and returns the CPU time per request in microseconds. Fails unless all succeed.
+    fn cpu_per_request(&self, options: &str, requests: u32) -> Result<f64, BenchError> {
+        let Self { name, port, .. } = self;
+        let cpu = || clock_getcpuclockid(Pid::from_raw(self.pid))?.now().map(Duration::from);
+        let before = cpu()?;
+        let line = format!(
+            "h2load {options} -N 30 -n {requests} --connect-to 127.0.0.1:{port} https://web.test:{port}/"
+        );
+        let report = output(&self.netns, &line)?;
+        if !report.contains(&format!("status codes: {requests} 2xx")) {
+            return Err(format!("{name} did not serve all requests: {report}").into());
+        }
+        Ok(cpu()?.saturating_sub(before).as_secs_f64() * 1e6 / f64::from(requests))
+    }
+}
+
+fn command(line: &str) -> Command {
+    let mut words = line.split_whitespace();
+    let mut command = Command::new(words.next().unwrap_or_default());
+    command.args(words);
+    command
+}
+
+fn output(netns: &Netns, line: &str) -> Result<String, BenchError> {
+    let done =
+        netns.run(|| command(line).output())?.map_err(|error| format!("cannot run {line}: {error}"))?;
+    Ok(String::from_utf8(done.stdout)?)
+}
+
+fn node_netns(lab: &Lab) -> Result<Netns, BenchError> {
+    Ok(Netns::open(Path::new(&format!("/proc/{}/ns/net", lab.pid(1)?)))?)
+}
+
+/// Starts the gateway and those of the [`OTHERS`] that are installed, with their files in `folder`.
+fn start_proxies(lab: &Lab, folder: &Path) -> Result<Vec<Proxy>, BenchError> {
+    let made = rcgen::generate_simple_self_signed(["web.test".to_owned()])?;
+    fs::write(folder.join("web.pem"), made.cert.pem() + &made.signing_key.serialize_pem())?;
+    lab.ctl(
+        1,
+        &["service", "create", "--name", "web", "--label", "mesh.https=web.test:80", "mesh/whoami:1"],
+    )?;
+    let run = format!("/proc/{}/root/run/mesh", lab.pid(1)?);
+    let netns = |name: &str| Netns::open(&Path::new(&run).join("netns").join(name));
+    let tasks = lab.client(1)?.get("/tasks")?.json()?;
+    let shown =
+        output(&netns(tasks[0]["ID"].as_str().unwrap_or_default())?, "ip -br -4 address show gateway0")?;
+    let task = shown.split([' ', '/']).find(|it| it.contains('.')).ok_or("the task has no gateway0")?;
+    let control = wait("the gateway", || Ok(UnixStream::connect(format!("{run}/gateway.sock")).ok()))?;
+    let pid = getsockopt(&control, sockopt::PeerCredentials)?.pid();
+    let mut proxies = vec![Proxy { name: "mesh", netns: node_netns(lab)?, port: 443, pid, child: None }];
+    for ((name, line, settings), port) in OTHERS.into_iter().zip(444_u16..) {
+        let fill = |text: &str| text.replace("PORT", &port.to_string()).replace("TASK", task);
+        fs::write(folder.join(fill("PORT.yml")), fill(settings))?;
+        let (mut command, netns) = (command(&fill(line)), netns("mesh-gateway")?);
+        command.current_dir(folder).env("HOME", folder).stdout(Stdio::null()).stderr(Stdio::null());
+        match netns.run(|| command.spawn())? {
+            Ok(child) => {
+                proxies.push(Proxy { name, netns, port, pid: child.id().cast_signed(), child: Some(child) })
+            }
+            Err(error) => println!("skipping {name}: {error}"),
+        }
+    }
+    Ok(proxies)
+}
+
+/// Measures each proxy's memory after its first request, and its CPU time per HTTPS request.
+pub fn versus_other_proxies(rows: &mut Vec<Row>) -> Result<(), BenchError> {
+    output(&Netns::current()?, "h2load --version")?;
+    let (lab, folder) = (Lab::up(1, 1)?, tempfile::tempdir()?);
+    let proxies = start_proxies(&lab, folder.path())?;
+    let others = |values: &[f64]| {
+        let shown = proxies.iter().zip(values).skip(1).map(|(it, value)| format!("{} {value:.0}", it.name));
+        shown.collect::<Vec<_>>().join(", ")
+    };
+    let mut idle = Vec::new();
+    for proxy in &proxies {
+        wait(&format!("{} to serve a request", proxy.name), || Ok(proxy.cpu_per_request("", 1).ok()))?;
+        idle.push(memory(proxy.pid)? * 1.048_576);
+    }
+    rows.push(Row::new("idle resident memory", &others(&idle), idle[0], "MB", Target::AtMost(20.0)));
+    for (protocol, option) in [("HTTP/1.1", "--h1"), ("HTTP/2", "--npn-list h2")] {
+        let mut samples = vec![Vec::new(); proxies.len()];
+        for (index, proxy) in (0..ROUNDS).flat_map(|_| proxies.iter().enumerate()) {
+            samples[index].push(proxy.cpu_per_request(&format!("{LOAD} {option}"), REQUESTS)?);
+        }
+        let cpu: Vec<_> = samples.into_iter().map(|it| median_f64(it.into_iter())).collect();
+        let label = format!("CPU per HTTPS request, {protocol}");
+        rows.push(match proxies.iter().position(|it| it.name == "Traefik") {
+            Some(traefik) => {
+                Row::new(&label, &others(&cpu), cpu[0], "µs", Target::AtMost(cpu[traefik] / 2.0))
+            }
+            None => Row::without_target(&label, &others(&cpu), cpu[0], "µs"),
+        });
+    }
+    Ok(())
+}
+
+/// Returns whether the gateway of `node` responds to a request for `host` with status 200.
+fn serves(node: u8, host: &str) -> std::io::Result<bool> {
+    let (mut stream, mut status) = (TcpStream::connect((Ipv4Addr::new(192, 0, 2, 10 + node), 80))?, [0; 12]);
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.write_all(format!("GET / HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes())?;
+    stream.read_exact(&mut status)?;
+    Ok(status.ends_with(b" 200"))
+}
+
+/// Measures the time from sending a service update that changes a route's host until three nodes serve the new host.
+/// Each of the other routes belongs to a service without tasks.
+pub fn route_changes(rows: &mut Vec<Row>) -> Result<(), BenchError> {
+    let lab = Lab::up(3, 1)?;
+    lab.ctl(1, &["service", "create", "--name", "web", "--label", "mesh.http=web.test:80", "mesh/whoami:1"])?;
+    let (netns, mut api) = (node_netns(&lab)?, lab.client(1)?);
+    for (routes, label) in [(1, "route change, 1 route"), (1000, "route change, 1,000 routes")] {
+        for number in 1..routes {
+            let spec = json!({
+                "Name": format!("other{number}"),
+                "Labels": {"mesh.http": format!("other{number}.test:80")},
+                "Mode": {"Replicated": {"Replicas": 0}},
+                "TaskTemplate": {"ContainerSpec": {"Image": "mesh/whoami:1"}},
+            });
+            api.post("/services/create", &spec)?.json()?;
+        }
+        let mut times = Vec::new();
+        for round in 0..22 {
+            let (mut service, host) =
+                (api.get("/services/web")?.json()?, format!("web{routes}-{round}.test"));
+            service["Spec"]["Labels"]["mesh.http"] = format!("{host}:80").into();
+            let (path, start) =
+                (format!("/services/web/update?version={}", service["Version"]["Index"]), Instant::now());
+            api.post(&path, &service["Spec"])?.json()?;
+            let served = |node| wait(&host, || Ok(serves(node, &host).unwrap_or(false).then_some(())));
+            netns.run(|| (1..=3).try_for_each(served))??;
+            // The first round also waits for the nodes to apply the new services.
+            times.extend((round > 0).then(|| start.elapsed().as_secs_f64() * 1e3));
+        }
+        let note = format!("slowest {:.0} ms", times.iter().copied().fold(0.0, f64::max));
+        rows.push(
+            Row::new(label, "", median_f64(times.into_iter()), "ms", Target::AtMost(100.0)).with(&note),
+        );
+    }
+    Ok(())
+}
