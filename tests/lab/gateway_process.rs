@@ -44,8 +44,8 @@ fn keys_survive_upgrade_without_managers_and_leave_ends_all_gateways() {
     std::os::unix::fs::symlink(bin().join("meshd"), &meshd).unwrap();
     let lab = Lab::with_env("gwkeys", &["--nodes=2"], &[("MESH_MESHD", meshd.to_str().unwrap())]);
     let authority = create_web(&lab, "--replicas 2");
-    // A test vector of crypt_blowfish, for the password `U*U`.
-    let users = "ann:$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyoeW";
+    // The password is `U*U`.
+    let users = "ann:$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW";
     meshctl_stdin(&lab.socket(1), &["secret", "create", "users", "-"], users).ok();
     lab.must("service update -q --label-add mesh.route.basic-auth=users web");
     lab.wait_converged();
