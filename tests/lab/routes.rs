@@ -61,6 +61,11 @@ fn route_options_reach_the_gateway() {
     expect(&format!("meshctl explain 198.51.100.1 {URL}%61dmin"), 1, "does not allow 198.51.100.1");
     expect("meshctl explain https://other.example.com/", 1, "no route matches");
     run("meshctl service update -d --publish-add shop.example.com/api:81/https shop_web").ok();
+    expect(
+        "meshctl service update -d --publish-add alias.test:80/https shop_web",
+        0,
+        "the same paths as shop.example.com/admin, but without",
+    );
     lab.wait_converged();
     expect(&format!("meshctl explain {URL}api"), 1, "does not listen on port 81");
     expect(

@@ -205,6 +205,9 @@ pub fn warnings(before: &Store, after: &Store, service: &Service) -> Vec<String>
                 route.port
             ));
         }
+        if old.is_none_or(|old| old.spec.route_like(route).is_none()) {
+            all.extend(access::bypass(spec, spec, route).or_else(|| access::bypass(&old?.spec, spec, route)));
+        }
         if route.scheme != Scheme::Https && route.options.basic_auth.is_some() {
             all.push(format!("route {route} accepts passwords over plain HTTP"));
         }

@@ -179,6 +179,14 @@ pub(super) fn exempt_from_rollback(old: &Service, new: &mut Service) {
         .edit(|labels| labels.retain(|key, _| after.contains_key(key) || !before.contains_key(key)));
     let changed = after.iter().filter(|(key, value)| before.get(*key) != Some(value));
     previous.labels.extend(changed.map(|(key, value)| (key.clone(), value.clone())));
+    // An option for a route that only the canary has would disable all routes after the rollback.
+    let routes: Vec<_> = previous.routing().routes.iter().map(ToString::to_string).collect();
+    let has_route = |key: &str| {
+        crate::label::route_option(key)
+            .and_then(|it| it.1)
+            .is_none_or(|name| routes.iter().any(|it| it == name))
+    };
+    previous.labels.edit(|labels| labels.retain(|key, _| has_route(key)));
 }
 
 /// Resets the status message to "update in progress" if the update has stopped at its canary percentage. Also discards

@@ -3,7 +3,9 @@
 use mesh_route::{Route, Scheme};
 
 use super::{covering, invalid, restriction};
-use crate::label::{self, ACCESS_OPTIONS, Labels, OFF, STACK, UNSET, is_access_option, route_option};
+use crate::label::{
+    self, ACCESS_OPTIONS, Labels, OFF, STACK, UNSET, is_access_option, option_for, route_option,
+};
 use crate::refusal::Refusal;
 use crate::spec::ServiceSpec;
 use crate::store::Store;
@@ -91,9 +93,11 @@ pub(crate) fn keep_in_rollback(current: &ServiceSpec, restored: &mut ServiceSpec
     }
 }
 
-/// Gives `route` of `restored` the restrictions that its requests have in `current`.
+/// Gives `route` of `restored` the restrictions that its requests have in `current`, even under another host.
 fn restrict(current: &ServiceSpec, previous: &ServiceSpec, restored: &mut ServiceSpec, route: &Route) {
-    let Some(serving) = covering(&current.routing().routes, &route.host, &route.path) else { return };
+    let routes = &current.routing().routes;
+    let renamed = || routes.iter().find(|it| it.path == route.path && previous.route_like(it).is_none());
+    let Some(serving) = covering(routes, &route.host, &route.path).or_else(renamed) else { return };
     for option in ACCESS_OPTIONS {
         let [now, before, planned] = [(current, serving), (previous, route), (&*restored, route)]
             .map(|(spec, route)| restriction(spec, option, route).map(|(_, value)| value.clone()));
@@ -105,6 +109,18 @@ fn restrict(current: &ServiceSpec, previous: &ServiceSpec, restored: &mut Servic
             copy(current, restored, &key, now.as_deref().unwrap_or(OFF));
         }
     }
+}
+
+/// Describes a restricted route of `old` whose path `new` serves without the restriction, through its new route `added`.
+pub(super) fn bypass(old: &ServiceSpec, new: &ServiceSpec, added: &Route) -> Option<String> {
+    let others = old.routing().routes.iter().filter(|it| it.host != added.host && it.port == added.port);
+    others.flat_map(|it| ACCESS_OPTIONS.map(|option| (it, option))).find_map(|(route, option)| {
+        restriction(old, option, route)?;
+        let is_open = option_for(&new.labels, option, &added.to_string()).is_none()
+            && covering(&new.routing().routes, &added.host, &route.path) == Some(added)
+            && added.options.redirect.is_none();
+        is_open.then(|| format!("route {added} reaches the same paths as {route}, but without {option}"))
+    })
 }
 
 /// Fails if a deployment moves a restricted route from another service to `planned`, for example by renaming the

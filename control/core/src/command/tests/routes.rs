@@ -134,6 +134,7 @@ fn updates_and_rollbacks_keep_authentication() {
     for (first, second, updated, rolled_back) in [
         ("https=a:1", "https=a:1 .basic-auth=one", "a=one", "a=one"),
         ("https=a:1 .basic-auth=one", "https=b:1", "b=one", "a=one"),
+        ("https=a:1", "https=b:1 .basic-auth@b=one", "b=one", "a=one"),
         ("https=a:1 .basic-auth=one", "", "", "a=one"),
         ("https=a:1 .basic-auth@a=one", "https=a:1", "a=one", "a=one"),
         ("https=a:1 .basic-auth=one", "https=a:1 .basic-auth=two", "a=two", "a=two"),

@@ -204,6 +204,21 @@ fn canary_rollback_keeps_replica_and_label_changes_made_during_analysis() {
 }
 
 #[test]
+fn canary_rollback_drops_options_of_its_own_route() {
+    let (mut cluster, service) = automatic();
+    let release = |spec: &mut ServiceSpec| {
+        spec.task.force_update += 1;
+        spec.labels.insert("mesh.https".into(), "new:80".into());
+    };
+    cluster.update_service(service, release).unwrap();
+    cluster
+        .update_service(service, |spec| spec.labels.extend([("mesh.route.hsts@new".into(), "on".into())]))
+        .unwrap();
+    cluster.rollback_service(service).unwrap();
+    assert_eq!(object(&cluster, service).spec.labels.check_request(), Ok(()));
+}
+
+#[test]
 fn scaling_down_does_not_promote_an_automatic_canary() {
     let (mut cluster, service) = automatic();
     cluster.update_service(service, |spec| spec.mode = ServiceMode::Replicated { replicas: 1 }).unwrap();
