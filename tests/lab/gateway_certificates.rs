@@ -86,6 +86,30 @@ fn certificate_is_ordered_once_for_all_nodes() {
 }
 
 #[test]
+#[ignore = "waits for a timeout; `make test-gateway` runs it"]
+fn orders_wait_for_every_gateway() {
+    let lab = Lab::up("acmewait", 2);
+    lab.must("swarm update --dispatcher-heartbeat 20s --replace-after 2m");
+    let ca = Pebble::start(&lab, DIRECT, QUARTER).with_mock_dns();
+    let hosts: Vec<_> = (0..30).map(|number| format!("h{number}.shop.test")).collect();
+    for host in &hosts {
+        ca.point(host, 2);
+    }
+    lab.wait_converged();
+    lab.fault(&["stop", "n2"]);
+    deploy(&lab, &hosts.iter().map(String::as_str).collect::<Vec<_>>());
+    lab.wait_up_to(MINUTE, "an order to give up on n2", || {
+        lab.cluster("/mesh/v1/certificates").to_string().contains("node n2 has not confirmed").then_some(())
+    });
+    assert!(ca.counts()[0] <= 8 && ca.count("POST /chalZ") == 0);
+    lab.fault(&["start", "n2"]);
+    for host in &hosts {
+        issued(&lab, &ca, host);
+    }
+    assert_eq!((ca.counts(), ca.count("POST /chalZ")), ([30, 30], 30));
+}
+
+#[test]
 #[ignore = "takes minutes; `make test-gateway` runs it"]
 fn issuing_and_renewal_survive_killed_leader() {
     let lab = Lab::with_managers("acmekill", 4, 3);

@@ -1,10 +1,12 @@
 //! Handlers for the certificates of HTTPS routes. No response contains a private key.
 
+use std::time::Duration;
+
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use mesh_api::certificate::{Certificate, InternalAuthority};
-use mesh_convert::seconds_text;
+use mesh_convert::time_text;
 use mesh_core::certificates;
 use mesh_core::route::Host;
 use mesh_manager::https_certificates::{self, StoreError};
@@ -27,8 +29,11 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<Json<Vec<Certificate>
             host: host.to_string(),
             issuer: status.issuer,
             state: status.state.to_string(),
-            expires_at: status.not_after.map(seconds_text).unwrap_or_default(),
-            next_attempt_at: status.next_attempt.map(seconds_text).unwrap_or_default(),
+            expires_at: status.not_after.map(time_text).unwrap_or_default(),
+            next_attempt_at: status
+                .next_attempt
+                .map(|at| time_text(at.next_multiple_of(Duration::from_secs(1))))
+                .unwrap_or_default(),
             error,
             remedy,
             note: status.note.unwrap_or_default().to_owned(),

@@ -194,7 +194,7 @@ async fn gather(cluster: impl Cluster) -> Vec<Diagnostics> {
 fn certificate_problems(store: &Store) -> impl Iterator<Item = String> {
     mesh_core::certificates::statuses(store, now()).filter_map(|(host, status)| {
         let (problem, state, issuer) = (status.problem?, status.state, status.issuer);
-        let expiry = status.not_after.map_or_else(|| "-".to_owned(), mesh_convert::seconds_text);
+        let expiry = status.not_after.map_or_else(|| "-".to_owned(), mesh_convert::time_text);
         Some(format!("certificate {host} is {state} (issuer {issuer}, expiry {expiry}): {problem}"))
     })
 }
