@@ -26,7 +26,7 @@ fn run_on_client(lab: &Lab, script: &str) -> CmdOutput {
 #[test]
 #[ignore = "needs Chromium; run `make test-gateway`"]
 fn chromium_loads_application_and_uses_websocket() {
-    let (shop, _) = crate::gateway_updates::deploy(Lab::up("gwbrowser", 3));
+    let (shop, _) = crate::gateway_updates::deploy(Lab::up("gwchrome", 3));
     let (lab, home) = (&shop.lab, tempfile::tempdir().unwrap());
     lab.must("service update -q --label-rm mesh.route.certificate --label-add mesh.https=www.example.com:3000 shop_web");
     wait_served(lab, [2], "https://www.example.com/");
@@ -51,7 +51,7 @@ fn chromium_loads_application_and_uses_websocket() {
 #[test]
 #[ignore = "needs testssl.sh; run `make test-gateway`"]
 fn testssl_finds_no_weakness() {
-    let (lab, directory) = (Lab::up("gwtestssl", 1), tempfile::tempdir().unwrap());
+    let (lab, directory) = (Lab::up("gwssl", 1), tempfile::tempdir().unwrap());
     lab.must(&format!("service create -q --name web --label mesh.https={HOST}:80 mesh/whoami:1"));
     wait_served(&lab, [1], URL);
     lab.shell(directory.path(), "meshctl certificate ca >ca.pem").ok();
@@ -96,7 +96,7 @@ fn withstand(name: &str, limit: u64, attack: impl FnOnce(&Lab, &Authority)) {
 
 fn wait_reported(lab: &Lab) {
     lab.wait("doctor to name the client", || {
-        lab.ctl(&["doctor"]).stdout.contains("192.0.2.200").then_some(())
+        lab.ctl(&["doctor"]).stderr.contains("192.0.2.200").then_some(())
     });
 }
 

@@ -176,8 +176,12 @@ impl Routes {
     /// Returns the tasks and the protocol of an authentication service, if the gateway may connect to it.
     pub fn authenticator(&self, check: &ForwardAuth) -> Option<(Arc<Balancer>, BackendProtocol)> {
         let service = self.services.get(&check.service)?;
-        let route = service.source.routing.routes.iter().find(|route| route.port == check.port)?;
-        Some((Arc::clone(&service.balancer), route.options.backend))
+        let routing = &service.source.routing;
+        let protocol = routing.routes.iter().find(|it| it.port == check.port).map(|it| it.options.backend);
+        routing
+            .ports()
+            .any(|port| port == check.port)
+            .then(|| (Arc::clone(&service.balancer), protocol.unwrap_or_default()))
     }
 
     fn entries(&self, host: &Host) -> impl Iterator<Item = &Arc<Entry>> + Clone {
