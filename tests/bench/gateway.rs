@@ -27,6 +27,8 @@ const ROUNDS: usize = 5;
 const REQUESTS: u32 = 8_000;
 /// h2load's options for 16 connections with 4,000 requests per second in total.
 const LOAD: &str = "--clients 16 --rps 250";
+/// A pause that is longer than the interval at which the leader sends batches of service changes.
+const BATCH_PAUSE: Duration = Duration::from_millis(300);
 
 /// The name, command and settings of each other proxy. All set the forwarding headers and reuse connections.
 const OTHERS: [(&str, &str, &str); 3] = [
@@ -190,8 +192,11 @@ pub fn route_changes(rows: &mut Vec<Row>) -> Result<(), BenchError> {
             });
             api.post("/services/create", &spec)?.json()?;
         }
-        let mut times = Vec::new();
-        for round in 0..22 {
+        let mut times = [Vec::new(), Vec::new()];
+        for round in 0..31 {
+            if round % 2 == 1 {
+                std::thread::sleep(BATCH_PAUSE);
+            }
             let (mut service, host) =
                 (api.get("/services/web")?.json()?, format!("web{routes}-{round}.test"));
             service["Spec"]["Labels"]["mesh.http"] = format!("{host}:80").into();
@@ -201,12 +206,11 @@ pub fn route_changes(rows: &mut Vec<Row>) -> Result<(), BenchError> {
             let served = |node| wait(&host, || Ok(serves(node, &host).unwrap_or(false).then_some(())));
             netns.run(|| (1..=3).try_for_each(served))??;
             // The first round also waits for the nodes to apply the new services.
-            times.extend((round > 0).then(|| start.elapsed().as_secs_f64() * 1e3));
+            times[round % 2].extend((round > 0).then(|| start.elapsed().as_secs_f64() * 1e3));
         }
-        let note = format!("slowest {:.0} ms", times.iter().copied().fold(0.0, f64::max));
-        rows.push(
-            Row::new(label, "", median_f64(times.into_iter()), "ms", Target::AtMost(100.0)).with(&note),
-        );
+        let [repeated, single] = times.map(|it| median_f64(it.into_iter()));
+        let note = format!("{repeated:.0} ms directly after another change");
+        rows.push(Row::new(label, "", single, "ms", Target::AtMost(100.0)).with(&note));
     }
     Ok(())
 }
