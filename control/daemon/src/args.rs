@@ -253,7 +253,8 @@ pub struct Settings {
     pub backup_dir: Option<PathBuf>,
     /// Program that adds and removes the DNS records for wildcard certificates [default: none].
     ///
-    /// The path must be absolute. The leader runs `PROGRAM present|cleanup NAME VALUE` as root, so set it on every manager.
+    /// The path must be absolute. The leader runs `PROGRAM present|cleanup NAME VALUE` as root, so set it on every
+    /// manager.
     #[arg(long, value_name = "PROGRAM", env = "MESHD_ACME_DNS_HOOK")]
     pub acme_dns_hook: Option<PathBuf>,
     /// Maximum number of established TCP connections that this node tracks [default: one per 32 KiB of memory].

@@ -10,7 +10,8 @@ pub struct AcmeFlags {
     /// empty value turns ACME off
     #[arg(long = "acme-email", value_name = "EMAIL")]
     email: Option<String>,
-    /// URL of the ACME directory, or 'staging' for the test server of Let's Encrypt. An empty value selects Let's Encrypt
+    /// URL of the ACME directory, or 'staging' for the test server of Let's Encrypt. An empty value selects
+    /// Let's Encrypt
     #[arg(long = "acme-directory", value_name = "URL")]
     directory: Option<String>,
     /// PEM file with the root certificate of a private ACME server. An empty value selects the system's roots

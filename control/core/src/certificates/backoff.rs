@@ -98,7 +98,7 @@ pub fn renewal_time(validity: Range<Timestamp>, now: Timestamp) -> Timestamp {
 
 /// Returns a time in the CA's renewal `window` (RFC 9773, section 4.2). The same window gives the same time.
 ///
-/// A faulty window can neither let the certificate expire nor cause more than one order per day, or per tenth of the lifetime.
+/// The result avoids the certificate's first and last day, or a tenth of its lifetime if that is shorter.
 pub fn renewal_in_window(certificate: &Certificate, window: Range<Timestamp>) -> Timestamp {
     let issued = &certificate.issued;
     let margin = (issued.not_after.since(issued.not_before) / 10).min(Duration::from_hours(24));

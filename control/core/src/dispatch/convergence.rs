@@ -42,6 +42,11 @@ impl Convergence {
         self.dispatched >= index && self.lagging_nodes(index).next().is_none()
     }
 
+    /// Returns whether the leader has sent the assignments for all log entries up to `index`.
+    pub fn has_dispatched(&self, index: u64) -> bool {
+        self.dispatched >= index
+    }
+
     /// Returns the nodes that lag behind the Raft log index `index`. Such a node has not applied the last update that
     /// it was sent, and the version that it has applied is lower than `index`.
     pub fn waiting(&self, index: u64) -> Vec<NodeId> {

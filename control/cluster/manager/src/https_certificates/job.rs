@@ -307,17 +307,16 @@ impl Job {
         let index = raft.read().await.map_err(TransactError::Read)?.index();
         let deadline = Instant::now() + GATEWAY_TIMEOUT;
         loop {
-            // Read the sessions first, because the wait ignores a node that has not connected to this leader yet.
-            let connected = convergence.nodes.borrow().nodes();
-            let progress = convergence.clone().wait(index, index, Duration::from_secs(1)).await;
-            let store = raft.store();
-            let is_live = |node: &&Arc<object::Node>| !node.status.state.is_down_or_left();
+            convergence.clone().wait(index, index, Duration::from_secs(1)).await;
+            // The wait ignores nodes without a session, so read the sessions and their progress from one snapshot.
+            let (progress, store) = (convergence.nodes.borrow().clone(), raft.store());
+            let (connected, waiting) = (progress.nodes(), progress.waiting(index));
+            let is_dispatched = progress.has_dispatched(index);
             let live: Vec<_> =
-                store.nodes().filter(is_live).filter(|it| store.is_gateway_node(it.id)).collect();
-            let is_dispatched = progress.converged || !progress.waiting.is_empty();
-            let late = live.iter().find(|it| {
-                !is_dispatched || !connected.contains(&it.id) || progress.waiting.contains(&it.id)
-            });
+                store.gateway_nodes().filter(|it| !it.status.state.is_down_or_left()).collect();
+            let late = live
+                .iter()
+                .find(|it| !is_dispatched || !connected.contains(&it.id) || waiting.contains(&it.id));
             let message = match late {
                 Some(node) => {
                     format!("node {} has not confirmed the HTTP-01 challenge", node.description.hostname)
