@@ -35,13 +35,13 @@ fn assert_refused(output: &CmdOutput, reason: &str) {
     assert!(output.code == 1 && output.stderr.contains(reason), "{output:?}");
 }
 
-/// Starts a task that has a volume, a secret, an encrypted network and a published port.
+/// Starts a task that has a volume, a secret, an encrypted network, a published port and a route.
 fn start_task(lab: &Lab) {
     lab.shell("/", "echo hunter2 | meshctl secret create key -").ok();
     lab.must("network create --driver overlay --opt encrypted secure");
     lab.must(
         "service create --name web --network secure -p 8080:80 --secret key --mount type=volume,src=data,dst=/data \
-         mesh/whoami:1",
+         --label mesh.https=web.test:80 mesh/whoami:1",
     );
 }
 
