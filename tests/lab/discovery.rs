@@ -20,8 +20,6 @@ pub fn traefik() -> String {
 pub fn import_program(lab: &Lab, name: &str, program: &str, config: &str) {
     let dir = tempfile::tempdir().unwrap();
     copy_program(program, &dir.path().join("root"));
-    // Copy `/bin/true` to get the dynamic loader. Traefik needs the loader, but `ldd` does not list it for Traefik.
-    copy_program("/bin/true", &dir.path().join("root"));
     fs::write(dir.path().join("root/config.yml"), config).unwrap();
     let import =
         format!("tar -C root --mode a+rX -cf root.tar . && meshctl image import root.tar test/{name}:1");

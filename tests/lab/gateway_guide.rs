@@ -50,8 +50,6 @@ fn hosts_move_from_traefik_through_the_fallback() {
     let run = |script: &str| lab.shell(dir.path(), script).ok();
     let traefik = run("printf %s ${XDG_CACHE_HOME:-$HOME/.cache}/mesh/tools/traefik/bin/traefik");
     crate::docker::copy_program(&traefik, &dir.path().join("root"));
-    // Traefik needs the dynamic loader, although `ldd` does not list it.
-    crate::docker::copy_program("/bin/true", &dir.path().join("root"));
     run("tar -C root -c . | meshctl image import - traefik:3");
     let stack =
         block_after("`traefik.yaml`").replace("traefik:3", &format!("traefik:3\n    entrypoint: {traefik}"));
