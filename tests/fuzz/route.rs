@@ -4,7 +4,8 @@ use mesh_route::{Host, Options, Prefix, RequestPath, Route, Scheme, Users, selec
 use percent_encoding::percent_decode_str;
 
 /// The steps that real servers apply to a path, in their usual order.
-const STEPS: [fn(&str) -> String; 7] = [
+const STEPS: [fn(&str) -> String; 8] = [
+    drop_host,
     drop_parameters,
     |path| percent_decode_str(path).decode_utf8_lossy().into_owned(),
     |path| path.replace('\\', "/"),
@@ -13,6 +14,13 @@ const STEPS: [fn(&str) -> String; 7] = [
     resolve_dots,
     str::to_ascii_lowercase,
 ];
+
+fn drop_host(path: &str) -> String {
+    let path = path.replace('\\', "/");
+    path.strip_prefix("//")
+        .map_or(&*path, |it| it.trim_start_matches('/').trim_start_matches(|it| it != '/'))
+        .to_owned()
+}
 
 fn drop_parameters(path: &str) -> String {
     path.split('/').filter_map(|it| it.split(';').next()).collect::<Vec<_>>().join("/")

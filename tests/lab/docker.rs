@@ -116,7 +116,8 @@ fn published_ports_work_with_default_dockerd_settings() {
 /// Copies a host program and its shared libraries to the same paths under `root`.
 pub fn copy_program(program: &str, root: &Path) {
     // Traefik needs the dynamic loader although ldd does not list it, so add the libraries of another program.
-let needed = [program, "/bin/true"].map(|it| Command::new("ldd").arg(it).output().unwrap().stdout).concat();
+    let needed =
+        [program, "/bin/true"].map(|it| Command::new("ldd").arg(it).output().unwrap().stdout).concat();
     let needed = String::from_utf8(needed).unwrap();
     for file in needed.split_whitespace().filter(|word| word.starts_with('/')).chain([program]) {
         let to = root.join(&file[1..]);

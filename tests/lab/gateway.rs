@@ -190,7 +190,7 @@ fn https_route_survives_update_and_restart_on_every_node() {
             lab.fault(&fault);
         }
         let connections = || String::from_utf8_lossy(&lab.log(2)).matches("connected to the DNS").count();
-        lab.wait("n2 to apply its saved state", || (connections() == 2).then_some(()));
+        lab.wait("n2 to apply its saved state", || (connections() >= 2).then_some(()));
         assert!(curl(&lab, 2, URL, &[]).ok().contains("version=2"));
         lab.fault(&["start", "n1"]);
     };

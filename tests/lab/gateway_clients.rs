@@ -19,6 +19,9 @@ use crate::ingress::on;
 use crate::traffic::{assert_no_failures, paced};
 use crate::unauthenticated::memory;
 
+/// The HTTP/2 connection preface, with empty settings.
+const PREFACE: &str = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
 fn run_on_client(lab: &Lab, script: &str) -> CmdOutput {
     lab.client(|| Command::new("bash").args(["-c", script]).output()).unwrap().into()
 }
@@ -94,6 +97,10 @@ fn withstand(name: &str, limit: u64, attack: impl FnOnce(&Lab, &Authority)) {
     assert!(served > 0 && peak < limit && pid(&lab, 1, "gateway") == Some(gateway));
 }
 
+fn frame(kind_and_flags: [u8; 2], id: u32, data: &[u8]) -> Vec<u8> {
+    [&data.len().to_be_bytes()[5..], &kind_and_flags, &id.to_be_bytes(), data].concat()
+}
+
 fn wait_reported(lab: &Lab) {
     lab.wait("doctor to name the client", || {
         lab.ctl(&["doctor"]).stderr.contains("192.0.2.200").then_some(())
@@ -103,6 +110,7 @@ fn wait_reported(lab: &Lab) {
 fn open(start: &str) -> TcpStream {
     let mut stream = TcpStream::connect(on(1, 80)).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.set_write_timeout(Some(TIMEOUT)).unwrap();
     let _shed = stream.write_all(start.as_bytes());
     stream
 }
@@ -112,8 +120,10 @@ fn open(start: &str) -> TcpStream {
 fn ten_thousand_idle_connections_stay_usable() {
     withstand("gwidle", 400, |lab, authority| {
         let mut clients: Vec<_> = (0..10_000).map(|_| authority.client(on(1, 443), HOST)).collect();
-        for _ in 0..2 {
-            lab.client(|| clients.iter_mut().try_for_each(|it| it.send("GET /", "").map(drop))).unwrap();
+        // Use all connections again after each quarter, so that none reaches the idle limit on a slow machine.
+        for open in [2_500, 5_000, 7_500, 10_000, 10_000] {
+            lab.client(|| clients[..open].iter_mut().try_for_each(|it| it.send("GET /", "").map(drop)))
+                .unwrap();
         }
     });
 }
@@ -126,7 +136,7 @@ fn slow_clients_hold_bounded_memory() {
             let options = "-c 500 -r 500 -l 12 -i 2 -d 192.0.2.11:80";
             run_on_client(lab, &format!("slowhttptest {mode} {options} -u 'http://{HOST}/{path}'")).ok();
         }
-        // Without shedding, these unfinished headers would take more than the process's limit.
+        // Without shedding, these unfinished headers would take 900 MB.
         let start = format!("GET / HTTP/1.1\r\nHost: x\r\n\r\nGET / HTTP/1.1\r\nX: {}", "x".repeat(63_000));
         let _held: Vec<_> = lab.client(|| (0..14_000).map(|_| open(&start)).collect());
         wait_reported(lab);
@@ -136,13 +146,10 @@ fn slow_clients_hold_bounded_memory() {
 #[test]
 #[ignore = "takes a minute; run `make test-gateway`"]
 fn paced_resets_are_limited() {
-    let frame = |head: [u8; 2], id: u32, data: &[u8]| {
-        [&data.len().to_be_bytes()[5..], &head, &id.to_be_bytes(), data].concat()
-    };
     let upload = [b"\x83\x86\x04\x07/upload\x01\x10", HOST.as_bytes()].concat();
     // Each batch is accepted before it is reset, which evades the HTTP/2 library's own limit.
     let flood = |until| -> std::io::Result<()> {
-        let mut stream = open("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0");
+        let mut stream = open(PREFACE);
         for first in (1..).step_by(100).take_while(|_| Instant::now() < until) {
             for (head, data) in [([1, 4], &upload[..]), ([3, 0], &[0, 0, 0, 8])] {
                 stream.write_all(
@@ -179,5 +186,24 @@ fn slow_upload_finishes_in_constant_memory() {
             stream.read_to_string(&mut response).unwrap();
             assert!(response.contains(&expected), "{response}");
         }
+    });
+}
+
+#[test]
+#[ignore = "takes a minute; run `make test-gateway`"]
+fn small_frames_cannot_pin_unbounded_memory() {
+    withstand("gwpin", 700, |lab, _| {
+        // The gateway reads no body while it waits for the authentication service.
+        let options = "-e WHOAMI_DELAY=1m --label mesh.route.forward-auth=http://slow:80/";
+        lab.must(&format!("service create -q --name slow -p slow:80/http {options} mesh/whoami:1"));
+        lab.wait_converged();
+        let pinning = [frame([0, 0], 1, b"x"), frame([0x77, 0], 0, &[0; 16_000])].concat().repeat(3000);
+        let request = [frame([1, 4], 1, b"\x83\x86\x84\x01\x04slow"), pinning].concat();
+        let attack = |_| {
+            let mut stream = open(PREFACE);
+            (stream.write_all(&request), stream)
+        };
+        let _held: Vec<_> = lab.client(|| (0..40).map(attack).collect());
+        wait_reported(lab);
     });
 }

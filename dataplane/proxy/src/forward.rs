@@ -1,6 +1,7 @@
 //! Sends a request to one of a service's tasks, and repeats it on another task if that is safe.
 
 mod balance;
+mod caller;
 pub(crate) mod headers;
 mod pool;
 mod tls;
@@ -19,8 +20,10 @@ use tokio::net::TcpStream;
 
 pub use self::balance::{Backend, Role};
 pub(crate) use self::balance::{Balancer, Method};
+pub(crate) use self::caller::Caller;
 pub(crate) use self::pool::{Lease, Task};
 pub(crate) use self::upload::{Upload, UploadError};
+use crate::lock;
 
 /// Maximum number of tasks that are tried for one request.
 const ATTEMPTS_MAX: usize = 3;
@@ -62,39 +65,59 @@ impl Error {
 }
 
 /// The destination of a request within a service.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Target {
+#[derive(Clone, Copy)]
+pub(crate) struct Target<'a> {
+    pub caller: &'a Caller,
     pub port: u16,
     pub protocol: BackendProtocol,
     pub client: IpAddr,
     /// The [`Task::id`] of the task to use, unless that task is draining.
     pub sticky: Option<u64>,
+    /// Whether an HTTP/1 connection closes after any request with a body. A task that ignores a body would read it as a
+    /// further request, to which no access rule was applied.
+    pub isolates_body: bool,
+}
+
+impl<'a> Target<'a> {
+    pub fn new(caller: &'a Caller, client: IpAddr, port: u16) -> Self {
+        Self { caller, port, protocol: BackendProtocol::Http, client, sticky: None, isolates_body: false }
+    }
 }
 
 /// An event of a request's first attempt.
 pub(crate) enum Attempt<'a> {
     Started(&'a Arc<Task>),
     Failed(&'a Error),
+    /// The attempt has failed in a way that the client can provoke from any task.
+    Provoked,
 }
 
 /// Sends a request whose hop-by-hop headers have been [removed](headers::prepare_request). The caller must keep the lease
 /// until it has read the response's body. Fails with the error of the last attempt.
 pub(crate) async fn send(
     balancer: &Balancer,
-    target: Target,
+    target: Target<'_>,
     head: &Parts,
     upload: &Upload,
     mut observe: impl FnMut(Attempt<'_>),
 ) -> Result<(Response<Incoming>, Lease), Error> {
     let (mut task, mut tried) = (balancer.choose(target, &[]).ok_or(Error::NoTask)?, Vec::new());
     observe(Attempt::Started(&task));
+    let assumes_grpc = target.protocol != BackendProtocol::H2c && headers::is_grpc(head);
     loop {
         let error = match task.exchange(target, head, upload).await {
-            Ok(response) => return Ok(response),
+            Ok(response) => {
+                if assumes_grpc {
+                    lock(&balancer.grpc_ports).insert(target.port);
+                }
+                return Ok(response);
+            }
             Err(error) => upload.error().map_or(error, Error::Upload),
         };
         if tried.is_empty() {
-            observe(Attempt::Failed(&error));
+            let is_provoked = matches!(error, Error::Upload(_))
+                || (assumes_grpc && !lock(&balancer.grpc_ports).contains(&target.port));
+            observe(if is_provoked { Attempt::Provoked } else { Attempt::Failed(&error) });
         }
         tried.push(task.id);
         let is_safe = error.is_unprocessed() || head.method.is_idempotent();
@@ -108,7 +131,7 @@ pub(crate) async fn send(
 }
 
 /// Opens a TCP connection to one of the tasks. Returns `None` if no attempt succeeds.
-pub(crate) async fn connect(balancer: &Balancer, target: Target) -> Option<(TcpStream, Arc<Task>)> {
+pub(crate) async fn connect(balancer: &Balancer, target: Target<'_>) -> Option<(TcpStream, Arc<Task>)> {
     let mut tried = Vec::new();
     while tried.len() < ATTEMPTS_MAX {
         let task = balancer.choose(target, &tried)?;

@@ -39,7 +39,7 @@ use crate::lock;
 /// Maximum time for which a replaced gateway keeps serving its connections.
 pub const DRAIN_LIMIT: Duration = Duration::from_secs(30);
 /// Interval between checks of the memory in use, and the delay after a failed `accept`.
-const TICK: Duration = Duration::from_millis(100);
+const TICK: Duration = Duration::from_millis(50);
 
 /// The state that all connections share.
 pub struct Gateway {
@@ -85,6 +85,14 @@ impl Gateway {
         let work =
             async { tokio::join!(self.accept(http, None, &drain), self.accept(https, Some(tls), &drain)) };
         tokio::spawn(Arc::clone(&self).maintain());
+        // A task would wait behind the very flood that it has to stop.
+        let clients = Arc::downgrade(&self.clients);
+        std::thread::spawn(move || {
+            while let Some(clients) = clients.upgrade() {
+                clients.enforce_capacity();
+                std::thread::sleep(TICK);
+            }
+        });
         drain.until_stopped(work).await;
         self.is_draining.store(true, Ordering::Relaxed);
     }
@@ -107,7 +115,7 @@ impl Gateway {
                 Err(error) if error.kind() == std::io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection; closing those of the busiest clients");
-                    self.clients.shed();
+                    self.clients.shed(1);
                     sleep(TICK).await;
                 }
             }
@@ -116,10 +124,7 @@ impl Gateway {
 
     async fn maintain(self: Arc<Self>) {
         loop {
-            for _ in 0..10 {
-                sleep(TICK).await;
-                self.clients.enforce_capacity();
-            }
+            sleep(Duration::from_secs(1)).await;
             self.clients.age();
             self.routes.load().services.values().for_each(|it| it.balancer.close_idle_connections());
         }

@@ -35,7 +35,17 @@ impl Prefix {
 
     /// Returns whether any server could read `path` as being under this prefix.
     pub(crate) fn may_match(&self, path: &str) -> bool {
-        let decoded = percent_decode_str(path).decode_utf8_lossy();
+        // A URL parser reads `//x/admin` as the path `/admin` on the host `x`.
+        let authority = path.strip_prefix('/').filter(|rest| rest.starts_with(SEPARATORS));
+        let after_host =
+            authority.and_then(|it| Some(it.trim_start_matches(SEPARATORS).split_once(SEPARATORS)?.1));
+        after_host
+            .into_iter()
+            .chain([path])
+            .any(|it| self.matches_leniently(&percent_decode_str(it).decode_utf8_lossy()))
+    }
+
+    fn matches_leniently(&self, decoded: &str) -> bool {
         let (mut expected, mut in_parameter) = (self.0.split('/').skip(1).peekable(), false);
         for segment in decoded.split(SEPARATORS) {
             let name = lenient_name(segment);

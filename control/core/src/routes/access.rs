@@ -39,8 +39,10 @@ fn uncovered_by<'a>(
     current: &ServiceSpec,
     new: &'a ServiceSpec,
     option: &str,
-    [route, moved]: [&Route; 2],) -> Option<&'a Route> {
-    let (key, value) = restriction(current, option, route).filter(|_| new.route_like(moved).is_none())?; let wider = covering(&new.routing().routes, &moved.host, &moved.path)?;
+    [route, moved]: [&Route; 2],
+) -> Option<&'a Route> {
+    let (key, value) = restriction(current, option, route).filter(|_| new.route_like(moved).is_none())?;
+    let wider = covering(&new.routing().routes, &moved.host, &moved.path)?;
     restriction(new, option, wider).is_none_or(|it| it.0 != key && it.1 != value).then_some(wider)
 }
 
@@ -80,19 +82,30 @@ pub(crate) fn keep_in_rollback(current: &ServiceSpec, restored: &mut ServiceSpec
         restrict(current, &previous, restored, route);
     }
     // A host that the update has added may be the new name of any host that it has removed.
-let lacks = |spec: &ServiceSpec, route: &Route| spec.routing().routes.iter().all(|it| it.host != route.host);
-let removed: Vec<_> = previous.routing().routes.iter().filter(|it| lacks(current, it)).collect();
-let moves = outer_first.into_iter().flat_map(|route| {
-let former = if lacks(&previous, route) { &removed[..] } else { &[] };
-former.iter().copied().chain([route]).map(move |it| (route, Route { host: it.host.clone(), ..route.clone() }))
-});
-for (original, route) in moves { let wider = ACCESS_OPTIONS.iter().find_map(|option| uncovered_by(current, restored, option, [original, &route]));
+    let lacks =
+        |spec: &ServiceSpec, route: &Route| spec.routing().routes.iter().all(|it| it.host != route.host);
+    let removed: Vec<_> = previous.routing().routes.iter().filter(|it| lacks(current, it)).collect();
+    let moves = outer_first.into_iter().flat_map(|route| {
+        let former = if lacks(&previous, route) { &removed[..] } else { &[] };
+        former
+            .iter()
+            .copied()
+            .chain([route])
+            .map(move |it| (route, Route { host: it.host.clone(), ..route.clone() }))
+    });
+    for (original, route) in moves {
+        let wider = ACCESS_OPTIONS
+            .iter()
+            .find_map(|option| uncovered_by(current, restored, option, [original, &route]));
         let Some(&Route { port, scheme, .. }) = wider else { continue };
         for (key, other) in [(label::HTTPS, Scheme::Http), (label::HTTP, Scheme::Https)] {
             if let Some(list) = restored.labels.get(key).filter(|_| scheme != other) {
                 restored.labels.insert(key.to_owned(), format!("{list},{route}:{port}"));
             }
-        } restrict(current, &previous, restored, &route); } }
+        }
+        restrict(current, &previous, restored, &route);
+    }
+}
 
 /// Gives `route` of `restored` the restrictions that its requests have in `current`, even under another host.
 fn restrict(current: &ServiceSpec, previous: &ServiceSpec, restored: &mut ServiceSpec, route: &Route) {

@@ -1,6 +1,6 @@
 //! Chooses the task for each request.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, Weak};
 
@@ -57,7 +57,11 @@ pub(crate) enum Method {
 
 /// The tasks of one service. A balancer outlives changes to the service, so that a retry sees the current tasks.
 #[derive(Default)]
-pub(crate) struct Balancer(Mutex<State>);
+pub(crate) struct Balancer {
+    state: Mutex<State>,
+    /// The ports on which any task has responded to a gRPC call.
+    pub(super) grpc_ports: Mutex<HashSet<u16>>,
+}
 
 #[derive(Default)]
 struct State {
@@ -78,31 +82,39 @@ struct Member {
 impl Balancer {
     /// Replaces the tasks. A task that stays keeps its connections.
     pub fn update(&self, backends: &[Backend], method: Method) {
-        let state = &mut *lock(&self.0);
+        let state = &mut *lock(&self.state);
         let mut removed: HashMap<_, _> =
-            state.members.drain(..).map(|it| (Arc::as_ptr(&it.task), it.task)).collect();
+            state.members.drain(..).map(|it| (Arc::as_ptr(&it.task), it)).collect();
         state.method = method;
         state.known.retain(|_, task| task.strong_count() > 0);
         for backend in backends {
             let known = state.known.entry((backend.task.clone(), backend.address)).or_default();
             let task = known.upgrade().unwrap_or_else(|| Arc::new(Task::new(backend)));
             *known = Arc::downgrade(&task);
-            removed.remove(&Arc::as_ptr(&task));
+            let weight = backend.weight.max(1);
+            let kept = removed
+                .remove(&Arc::as_ptr(&task))
+                .filter(|old| (old.weight, old.role) == (weight, backend.role));
             task.set_role(Some(backend.role));
-            state.members.push(Member { task, role: backend.role, weight: backend.weight.max(1), credit: 0 });
+            state.members.push(Member {
+                task,
+                role: backend.role,
+                weight,
+                credit: kept.map_or(0, |old| old.credit),
+            });
         }
-        for task in removed.values() {
-            task.set_role(None);
+        for member in removed.values() {
+            member.task.set_role(None);
         }
     }
 
     pub fn close_idle_connections(&self) {
-        lock(&self.0).members.iter().for_each(|member| member.task.close_idle_connections());
+        lock(&self.state).members.iter().for_each(|member| member.task.close_idle_connections());
     }
 
     /// Returns a task that is not draining and whose ID is not in `tried`.
-    pub fn choose(&self, target: Target, tried: &[u64]) -> Option<Arc<Task>> {
-        let State { method, members, .. } = &mut *lock(&self.0);
+    pub fn choose(&self, target: Target<'_>, tried: &[u64]) -> Option<Arc<Task>> {
+        let State { method, members, .. } = &mut *lock(&self.state);
         let rank = |member: &Member| {
             let load = if *method == Method::LeastRequests { member.task.in_flight() } else { 0 };
             (target.sticky != Some(member.task.id), member.role, load)

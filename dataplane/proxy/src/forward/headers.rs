@@ -103,10 +103,10 @@ pub fn prepare_request(head: &mut Parts, upload: &Upload) {
 
 /// Returns whether an HTTP/1 connection must close after this request. A server may leave the body of a GET unread, stop
 /// parsing after a declined upgrade, or authenticate the whole connection (RFC 4559, section 6).
-pub fn taints_connection(head: &Parts, upload: &Upload) -> bool {
+pub fn taints_connection(head: &Parts, upload: &Upload, isolates_body: bool) -> bool {
     let mut schemes =
         list(&head.headers, AUTHORIZATION).filter_map(|it| it.split(u8::is_ascii_whitespace).next());
-    (head.method.is_safe() && !upload.is_empty())
+    ((isolates_body || head.method.is_safe()) && !upload.is_empty())
         || head.headers.contains_key(UPGRADE)
         || schemes.any(|it| it.eq_ignore_ascii_case(b"ntlm") || it.eq_ignore_ascii_case(b"negotiate"))
 }

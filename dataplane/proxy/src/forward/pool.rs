@@ -13,6 +13,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper::header::UPGRADE;
 use hyper::http::request::Parts;
+use hyper::rt::Executor as _;
 use hyper_util::rt::TokioIo;
 use mesh_route::BackendProtocol;
 use ring::digest::{SHA256, digest};
@@ -21,9 +22,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::upload::{Upload, UploadBody};
-use super::{BUFFER_MAX, Backend, Error, Role, STREAM_WINDOW, STREAMS_MAX, Target, headers, tls};
+use super::{BUFFER_MAX, Backend, Caller, Error, Role, STREAM_WINDOW, STREAMS_MAX, Target, headers, tls};
 use crate::lock;
 
 /// Maximum time for the TCP handshake, and for the TLS handshake. It allows for two lost SYN segments.
@@ -33,6 +35,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 const IDLE_TIMEOUT: Duration = Duration::from_millis(750);
 /// Time for which the connections to a removed task stay open, in case its node was only briefly unreachable.
 const REMOVAL_GRACE: Duration = Duration::from_secs(5);
+/// Time that an unused connection gets to send its last frames.
+const CLOSE_GRACE: Duration = Duration::from_millis(10);
 
 /// A task and its pooled connections.
 pub(crate) struct Task {
@@ -52,25 +56,36 @@ pub(crate) struct Task {
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Key {
     port: u16,
-    /// The client of an HTTP/2 connection. A client could make the server close a connection that others are using.
-    http2: Option<IpAddr>,
+    /// The caller of an HTTP/2 connection. A caller could make the server close a connection that others are using.
+    http2: Option<u64>,
     tls: Option<ServerName<'static>>,
 }
 
-enum Sender {
+/// A handle to a connection, which closes when its last handle is dropped.
+struct Sender {
+    protocol: Protocol,
+    shared: Arc<Shared>,
+}
+
+enum Protocol {
     Http1(http1::SendRequest<UploadBody>),
-    /// The number is the server's stream limit. The pool and each stream hold one reference to it.
-    Http2(http2::SendRequest<UploadBody>, Arc<AtomicUsize>),
+    Http2(http2::SendRequest<UploadBody>),
+}
+
+/// The state to which the pool and each request on the connection hold one reference.
+struct Shared {
+    /// Maximum number of concurrent requests.
+    limit: AtomicUsize,
+    _closes: DropGuard,
 }
 
 impl Sender {
     fn is_ready(&self) -> bool {
-        match self {
-            Self::Http1(sender) => sender.is_ready(),
-            Self::Http2(sender, limit) => {
-                sender.is_ready() && Arc::strong_count(limit) <= limit.load(Relaxed)
+        Arc::strong_count(&self.shared) <= self.shared.limit.load(Relaxed)
+            && match &self.protocol {
+                Protocol::Http1(sender) => sender.is_ready(),
+                Protocol::Http2(sender) => sender.is_ready(),
             }
-        }
     }
 }
 
@@ -79,13 +94,15 @@ pub(crate) struct Lease {
     pub task: Arc<Task>,
     /// Whether the connection was opened for this request.
     pub is_fresh: bool,
-    connection: Option<(Key, Sender, Instant)>,
+    sender: Option<Sender>,
+    /// The pool entry of an HTTP/1 connection that can be reused.
+    reuse: Option<(Key, Instant)>,
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
         self.task.in_flight.fetch_sub(1, Relaxed);
-        if let Some((key, sender @ Sender::Http1(_), used)) = self.connection.take() {
+        if let Some((sender, (key, used))) = self.sender.take().zip(self.reuse.take()) {
             self.task.put(key, sender, used);
         }
     }
@@ -149,7 +166,7 @@ impl Task {
     /// Sends one request. The task's removal ends the wait at once if another task could take over the request.
     pub(super) async fn exchange(
         self: &Arc<Self>,
-        target: Target,
+        target: Target<'_>,
         head: &Parts,
         upload: &Upload,
     ) -> Result<(Response<Incoming>, Lease), Error> {
@@ -157,29 +174,31 @@ impl Task {
             && !head.headers.contains_key(UPGRADE);
         let key = Key {
             port: target.port,
-            http2: is_http2.then_some(target.client),
+            http2: is_http2.then_some(target.caller.id),
             tls: (target.protocol == BackendProtocol::Https)
                 .then(|| tls::server_name(head).unwrap_or(self.address.into())),
         };
         self.in_flight.fetch_add(1, Relaxed);
-        let mut lease = Lease { task: Arc::clone(self), is_fresh: false, connection: None };
+        let mut lease = Lease { task: Arc::clone(self), is_fresh: false, sender: None, reuse: None };
         loop {
             let mut sender = if let Some(pooled) = self.take(&key) {
                 pooled
             } else {
                 lease.is_fresh = true;
-                Box::pin(self.open(&key)).await?
+                Box::pin(self.open(&key, target.caller)).await?
             };
-            if let Sender::Http2(shared, limit) = &sender {
-                self.put(key.clone(), Sender::Http2(shared.clone(), Arc::clone(limit)), Instant::now());
+            if let Protocol::Http2(http2) = &sender.protocol {
+                let copy =
+                    Sender { protocol: Protocol::Http2(http2.clone()), shared: Arc::clone(&sender.shared) };
+                self.put(key.clone(), copy, Instant::now());
             }
-            let is_reusable = is_http2 || !headers::taints_connection(head, upload);
+            let is_reusable = !is_http2 && !headers::taints_connection(head, upload, target.isolates_body);
             let response = async {
-                match &mut sender {
-                    Sender::Http1(sender) => {
+                match &mut sender.protocol {
+                    Protocol::Http1(sender) => {
                         sender.try_send_request(headers::http1(head, upload.body(), is_reusable)).await
                     }
-                    Sender::Http2(sender, _) => {
+                    Protocol::Http2(sender) => {
                         sender.try_send_request(headers::http2(head, upload.body(), key.tls.is_some())).await
                     }
                 }
@@ -192,7 +211,8 @@ impl Task {
             match response {
                 Ok(response) => {
                     // The server's idle timer can start now, although a slow client reads the body much later.
-                    lease.connection = is_reusable.then(|| (key, sender, Instant::now()));
+                    lease.reuse = (is_reusable && upload.is_complete()).then(|| (key, Instant::now()));
+                    lease.sender = Some(sender);
                     return Ok((response, lease));
                 }
                 Err(error) if error.message().is_none() => return Err(error.into_error().into()),
@@ -227,13 +247,13 @@ impl Task {
         Ok(stream)
     }
 
-    async fn open(self: &Arc<Self>, key: &Key) -> io::Result<Sender> {
+    async fn open(self: &Arc<Self>, key: &Key, caller: &Caller) -> io::Result<Sender> {
         let (stream, is_http2) = (self.connect(key.port).await?, key.http2.is_some());
         let sender = if let Some(name) = &key.tls {
             let stream = timeout(CONNECT_TIMEOUT, tls::connect(stream, name.clone(), is_http2)).await??;
-            self.handshake(Box::new(stream), is_http2).await
+            self.handshake(Box::new(stream), is_http2, caller).await
         } else {
-            self.handshake(stream, is_http2).await
+            self.handshake(stream, is_http2, caller).await
         };
         sender.map_err(io::Error::other)
     }
@@ -242,40 +262,52 @@ impl Task {
         self: &Arc<Self>,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         is_http2: bool,
+        caller: &Caller,
     ) -> hyper::Result<Sender> {
-        let stream = TokioIo::new(stream);
+        let executor = Executor { task: Arc::clone(self), unused: CancellationToken::new() };
+        let shared = Arc::new(Shared { limit: 1.into(), _closes: executor.unused.clone().drop_guard() });
         if !is_http2 {
             let mut builder = http1::Builder::new();
-            let (sender, connection) =
-                builder.title_case_headers(true).max_buf_size(BUFFER_MAX as usize).handshake(stream).await?;
-            tokio::spawn(Arc::clone(self).while_present(connection.with_upgrades()));
-            return Ok(Sender::Http1(sender));
+            let (sender, connection) = builder
+                .title_case_headers(true)
+                .max_buf_size(BUFFER_MAX as usize)
+                .handshake(TokioIo::new(stream))
+                .await?;
+            executor.execute(connection.with_upgrades());
+            return Ok(Sender { protocol: Protocol::Http1(sender), shared });
         }
-        let (sender, mut connection) = http2::Builder::new(Executor(Arc::clone(self)))
+        let (sender, mut connection) = http2::Builder::new(executor.clone())
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(STREAM_WINDOW * STREAMS_MAX)
             .max_send_buf_size(BUFFER_MAX as usize)
             .max_header_list_size(BUFFER_MAX)
-            .handshake(stream)
+            .handshake(TokioIo::new(caller.meter(stream)))
             .await?;
-        let limit = Arc::new(AtomicUsize::new(1));
-        let shared = Arc::downgrade(&limit);
-        tokio::spawn(std::future::poll_fn(move |context| {
-            if let Some(limit) = shared.upgrade() {
-                limit.store(connection.current_max_send_streams().min(STREAMS_MAX as usize), Relaxed);
+        let weak = Arc::downgrade(&shared);
+        executor.execute(std::future::poll_fn(move |context| {
+            if let Some(shared) = weak.upgrade() {
+                shared.limit.store(connection.current_max_send_streams().min(STREAMS_MAX as usize), Relaxed);
             }
             Pin::new(&mut connection).poll(context)
         }));
-        Ok(Sender::Http2(sender, limit))
+        Ok(Sender { protocol: Protocol::Http2(sender), shared })
     }
 }
 
-/// An executor that ends hyper's HTTP/2 tasks together with the [`Task`].
+/// An executor that ends the work of an unused connection. hyper would wait forever for a task that has stopped reading.
 #[derive(Clone)]
-struct Executor(Arc<Task>);
+struct Executor {
+    task: Arc<Task>,
+    unused: CancellationToken,
+}
 
 impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Executor {
     fn execute(&self, work: F) {
-        tokio::spawn(Arc::clone(&self.0).while_present(work));
+        let (Self { task, unused }, mut work) = (self.clone(), Box::pin(work));
+        tokio::spawn(task.while_present(async move {
+            if unused.run_until_cancelled(&mut work).await.is_none() {
+                drop(timeout(CLOSE_GRACE, work).await);
+            }
+        }));
     }
 }

@@ -13,7 +13,7 @@ use hyper::header::EXPECT;
 use hyper::http::request::Parts;
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::{BUFFER_MAX, headers};
+use super::{BUFFER_MAX, Caller, headers};
 use crate::lock;
 
 /// Maximum time that a client may pause in a body. It does not apply to gRPC streams.
@@ -40,6 +40,7 @@ pub(crate) struct Upload(Option<Arc<Mutex<Source>>>);
 struct Source {
     /// `None` after the end of the body.
     body: Option<Incoming>,
+    caller: Caller,
     length: Option<u64>,
     limit: u64,
     received: u64,
@@ -55,11 +56,12 @@ struct Source {
 }
 
 impl Upload {
-    pub fn new(head: &Parts, body: Incoming) -> Self {
+    pub fn new(head: &Parts, body: Incoming, caller: &Caller) -> Self {
         Self((!body.is_end_stream()).then(|| {
             Arc::new(Mutex::new(Source {
                 length: body.size_hint().exact(),
                 body: Some(body),
+                caller: caller.clone(),
                 limit: u64::MAX,
                 received: 0,
                 copy: Some(Vec::new()),
@@ -92,6 +94,10 @@ impl Upload {
         let Some(mut source) = self.0.as_deref().map(lock) else { return Ok(()) };
         source.limit = limit;
         if source.length > Some(limit) { Err(UploadError::TooLarge) } else { Ok(()) }
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.0.as_deref().is_none_or(|source| lock(source).body.is_none())
     }
 
     pub(super) fn error(&self) -> Option<UploadError> {
@@ -136,6 +142,7 @@ impl Source {
             self.body = None;
         }
         let bytes = data.as_deref().unwrap_or_default();
+        self.caller.release(bytes.len());
         self.received += bytes.len() as u64;
         match &mut self.copy {
             Some(copy) if self.received <= BUFFER_MAX.into() => copy.extend_from_slice(bytes),

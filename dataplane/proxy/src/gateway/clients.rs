@@ -3,6 +3,7 @@
 //! A client may open any number of connections while there is capacity, because one address can stand for many users.
 //! When the gateway is full, the clients that hold the most lose connections.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -14,14 +15,15 @@ use nix::sys::resource::{Resource, getrlimit};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use crate::forward::Caller;
 use crate::lock;
 
 /// Maximum number of connections plus requests in flight.
 const LOAD_MAX: usize = 60_000;
 /// Maximum size of the live heap, in bytes. The process is limited to 1 GiB, which leaves space for fragmentation.
 const HEAP_MAX: usize = 384 << 20;
-/// The load below which full buffers cannot exceed [`HEAP_MAX`], so that the heap need not be measured.
-const SAFE_LOAD: usize = 256;
+/// The typical memory of a connection or a request, in bytes.
+const UNIT: usize = 32 << 10;
 /// Maximum number of requests that one client has in flight or has recently cancelled.
 const REQUESTS_MAX: usize = 4096;
 /// Number of a client's cancelled requests that are forgotten each second. A task may still work on such a request.
@@ -35,8 +37,8 @@ const LIMITED_MAX: usize = 8;
 
 #[derive(Default)]
 pub struct Clients {
-    /// The open connections, by their address in memory.
-    connections: Mutex<HashMap<usize, Arc<Activity>>>,
+    /// The open connections, by [`Caller::id`].
+    connections: Mutex<HashMap<u64, Arc<Activity>>>,
     owners: Mutex<HashMap<IpAddr, Arc<Owner>>>,
     load: AtomicUsize,
     /// [`LOAD_MAX`], or less if the descriptors would run out first.
@@ -54,6 +56,7 @@ pub struct Owner {
 }
 
 struct Activity {
+    caller: Caller,
     closed: CancellationToken,
     state: Mutex<State>,
 }
@@ -83,39 +86,43 @@ impl Clients {
 
     pub fn admit(self: &Arc<Self>, peer: IpAddr, drain: Drain) -> Arc<ConnectionPermit> {
         let state = State { peer, requests: 0, working: 0, deadline: Instant::now() + FIRST_REQUEST_TIMEOUT };
-        let activity = Arc::new(Activity { closed: CancellationToken::new(), state: state.into() });
-        lock(&self.connections).insert(Arc::as_ptr(&activity).addr(), Arc::clone(&activity));
+        let activity = Arc::new(Activity {
+            caller: Caller::new(),
+            closed: CancellationToken::new(),
+            state: state.into(),
+        });
+        lock(&self.connections).insert(activity.caller.id, Arc::clone(&activity));
         self.load.fetch_add(1, Relaxed);
         Arc::new(ConnectionPermit { clients: Arc::clone(self), activity, drain })
     }
 
     pub fn enforce_capacity(&self) {
         let load = self.load.load(Relaxed);
-        if load > self.capacity || (load > SAFE_LOAD && heap_size() > HEAP_MAX) {
-            self.shed();
+        let heap = if load > 0 { heap_size() } else { 0 };
+        if load > self.capacity || heap > HEAP_MAX {
+            self.shed((16 * heap.saturating_sub(HEAP_MAX) / HEAP_MAX).clamp(1, 7));
         }
     }
 
-    /// Closes an eighth of the load. Each client's oldest idle connections go first.
-    pub fn shed(&self) {
+    /// Closes up to `eighths` of what the largest clients hold. Each client's oldest idle connections go first.
+    pub fn shed(&self, eighths: usize) {
         let mut all: Vec<_> =
-            lock(&self.connections).values().map(|it| (0, *lock(&it.state), Arc::clone(it))).collect();
-        all.sort_unstable_by_key(|(_, state, _)| (state.working > 0, state.deadline));
-        let mut held = HashMap::<_, usize>::new();
-        for (rank, state, _) in all.iter_mut().rev() {
-            let held = held.entry(owner_of(state.peer)).or_default();
-            *held += 1 + state.requests;
-            *rank = *held;
+            lock(&self.connections).values().map(|it| (*lock(&it.state), Arc::clone(it))).collect();
+        all.sort_unstable_by_key(|(state, _)| Reverse((state.working > 0, state.deadline)));
+        let (mut held, mut ranked) = (HashMap::<_, usize>::new(), Vec::new());
+        for (State { peer, requests, .. }, activity) in all {
+            let size = 1 + requests + if requests > 0 { activity.caller.backlog() / UNIT } else { 0 };
+            let rank = held.entry(owner_of(peer)).or_default();
+            *rank += size;
+            ranked.push((*rank, size, peer, activity));
         }
-        all.sort_by_key(|(rank, ..)| std::cmp::Reverse(*rank));
-        let mut excess = held.values().sum::<usize>() / 8;
-        for (_, state, activity) in all {
-            if excess == 0 {
-                break;
-            }
-            excess = excess.saturating_sub(1 + state.requests);
+        ranked.sort_by_key(|(rank, ..)| *rank);
+        let level = held.values().max().unwrap_or(&0) * (8 - eighths) / 8;
+        let mut excess = (held.values().sum::<usize>() * eighths).div_ceil(8);
+        while let Some((_, size, peer, activity)) = ranked.pop_if(|(rank, ..)| *rank > level && excess > 0) {
+            excess = excess.saturating_sub(size);
             activity.closed.cancel();
-            self.record_limit(state.peer);
+            self.record_limit(peer);
         }
     }
 
@@ -155,6 +162,10 @@ pub struct ConnectionPermit {
 }
 
 impl ConnectionPermit {
+    pub fn caller(&self) -> &Caller {
+        &self.activity.caller
+    }
+
     pub fn peer(&self) -> IpAddr {
         lock(&self.activity.state).peer
     }
@@ -166,7 +177,11 @@ impl ConnectionPermit {
 
     /// Runs `work` until the connection is closed in favour of other clients.
     pub async fn until_shed(&self, work: impl Future) {
-        self.activity.closed.run_until_cancelled(work).await;
+        tokio::select! {
+            biased;
+            () = self.activity.closed.cancelled() => {}
+            _ = work => {}
+        }
     }
 
     /// Waits until the client has been inactive for too long.
@@ -184,7 +199,7 @@ impl ConnectionPermit {
     pub fn request(self: &Arc<Self>, client: IpAddr) -> Option<RequestPermit> {
         let owner = Arc::clone(lock(&self.clients.owners).entry(owner_of(client)).or_default());
         let cancelled = owner.cancelled.load(Relaxed);
-        if owner.requests.load(Relaxed) + cancelled >= REQUESTS_MAX {
+        if owner.requests.load(Relaxed) + cancelled >= REQUESTS_MAX || self.activity.closed.is_cancelled() {
             self.clients.record_limit(client);
             if cancelled > REQUESTS_MAX / 2 && client == self.peer() {
                 self.activity.closed.cancel();
@@ -203,7 +218,7 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        lock(&self.clients.connections).remove(&Arc::as_ptr(&self.activity).addr());
+        lock(&self.clients.connections).remove(&self.activity.caller.id);
         self.clients.load.fetch_sub(1, Relaxed);
     }
 }
@@ -230,7 +245,11 @@ impl RequestPermit {
 impl Drop for RequestPermit {
     fn drop(&mut self) {
         self.set_working(false);
-        lock(&self.connection.activity.state).requests -= 1;
+        let mut state = lock(&self.connection.activity.state);
+        state.requests -= 1;
+        if state.requests == 0 {
+            self.connection.caller().release(usize::MAX);
+        }
         self.connection.clients.load.fetch_sub(1, Relaxed);
         self.owner.requests.fetch_sub(1, Relaxed);
         self.owner.cancelled.fetch_add((!self.is_answered).into(), Relaxed);

@@ -11,7 +11,7 @@ use hyper::Version;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use mesh_route::{BackendProtocol, policy_admits};
+use mesh_route::policy_admits;
 use ppp::{HeaderResult, v1, v2};
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -143,7 +143,9 @@ async fn serve_http(
         let connection = Arc::clone(&connection);
         Box::pin(async move { Ok::<_, Infallible>(connection.respond(request).await) })
     });
-    let mut serving = std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+    let mut serving = std::pin::pin!(
+        builder.serve_connection_with_upgrades(TokioIo::new(permit.caller().meter(stream)), service)
+    );
     let replaced = async {
         permit.drain.until_stopped(pending::<()>()).await;
         let _is_http1 = timeout(HTTP1_DRAIN_DELAY, is_http2.notified()).await;
@@ -178,7 +180,7 @@ async fn pass_on(
         record.conclude(|counts| counts.denied += 1);
         return None;
     }
-    let target = Target { port, protocol: BackendProtocol::Https, client, sticky: None };
+    let target = Target::new(permit.connection.caller(), client, port);
     let Some((mut backend, task)) = forward::connect(&service.balancer, target).await else {
         record.conclude(|counts| counts.refused += 1);
         return None;

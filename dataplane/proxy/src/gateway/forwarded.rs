@@ -13,10 +13,27 @@ pub const PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 /// The headers besides `X-Forwarded-*` that servers expect only from a proxy.
-const PROXY_HEADERS: [&str; 5] = ["forwarded", "x-real-ip", "x-client-ip", "true-client-ip", "client-ip"];
+const PROXY_HEADERS: [&str; 9] = [
+    "forwarded",
+    "x-real-ip",
+    "x-client-ip",
+    "true-client-ip",
+    "client-ip",
+    "x-forwarded",
+    "forwarded-for",
+    "x-cluster-client-ip",
+    "cf-connecting-ip",
+];
 /// The headers that make servers serve another path or use another proxy (CVE-2018-14773, CVE-2016-5385).
-const OVERRIDES: [&str; 5] =
-    ["x-original-url", "x-original-uri", "x-original-method", "x-rewrite-url", "proxy"];
+const OVERRIDES: [&str; 7] = [
+    "x-original-url",
+    "x-original-uri",
+    "x-original-method",
+    "x-rewrite-url",
+    "script-name",
+    "path-info",
+    "proxy",
+];
 
 /// The sender of a request.
 #[derive(Clone, Copy)]
@@ -31,7 +48,9 @@ pub struct Origin {
 
 impl Settings {
     pub(super) fn trusts(&self, address: IpAddr) -> bool {
-        self.trusted_proxies.iter().any(|subnet| subnet.contains(&address))
+        self.trusted_proxies.iter().any(|subnet| {
+            *subnet == address.into() || (subnet.contains(&address) && !self.nodes.contains(&address))
+        })
     }
 }
 

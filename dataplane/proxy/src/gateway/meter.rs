@@ -12,7 +12,7 @@ use mesh_traffic::{Counts, WAITING_AFTER};
 use tokio::time::Instant;
 
 use super::protocol::Series;
-use crate::forward::{self, Attempt, Error, Upload};
+use crate::forward::{self, Attempt, Upload};
 use crate::lock;
 
 /// Maximum encoded size of one report, in bytes. The remaining series wait for the next report.
@@ -147,8 +147,7 @@ impl Record {
                 lock(&self.meter.pending)
                     .insert(self.id, (self.key.clone(), self.started, self.upload.clone()));
             }
-            // The client is at fault, and gets a 4xx response from the gateway.
-            Attempt::Failed(Error::Upload(_)) => self.key.task = None,
+            Attempt::Provoked => self.key.task = None,
             Attempt::Failed(error) if error.is_unprocessed() => self.conclude(|counts| counts.refused += 1),
             Attempt::Failed(_) => self.conclude(|counts| counts.aborted += 1),
         }

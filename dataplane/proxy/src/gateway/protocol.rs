@@ -79,6 +79,11 @@ pub struct Settings {
     /// The key authorization of each pending HTTP-01 challenge, by token (RFC 8555, section 8.3).
     #[n(3)]
     pub challenges: BTreeMap<String, String>,
+    /// The addresses of nodes. Any task can send from them, so they are trusted only if they are listed on their own.
+    #[n(4)]
+    pub nodes: Vec<IpAddr>,
+    #[n(5)]
+    pub http_port: u16,
 }
 
 /// The routes and tasks of one service.

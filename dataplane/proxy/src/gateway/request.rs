@@ -5,15 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use hyper::body::Incoming;
+use http_body_util::BodyExt as _;
+use hyper::body::{Bytes, Frame, Incoming};
 use hyper::header::{CONNECTION, COOKIE, HOST, HeaderName, HeaderValue, SET_COOKIE, UPGRADE};
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, PathAndQuery};
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, StatusCode, Version};
-use mesh_route::{
-    AmbiguousPath, BackendProtocol, ForwardAuth, Host, RequestPath, Route, Scheme, policy_admits,
-};
+use mesh_route::{AmbiguousPath, ForwardAuth, Host, RequestPath, Route, Scheme, policy_admits};
 use tokio::time::timeout;
 
 use super::Gateway;
@@ -22,10 +21,12 @@ use super::forwarded::{self, Origin, is_alias};
 use super::meter::RouteName;
 use super::response::{self, Download, InFlight, Refusal, Response, boxed};
 use super::routes::{Entry, Service};
-use crate::forward::{self, Target, Upload, headers};
+use crate::forward::{self, Caller, Target, Upload, headers};
 
 /// The path of HTTP-01 challenges (RFC 8555, section 8.3).
 const CHALLENGES: &str = "/.well-known/acme-challenge/";
+/// Maximum number of headers in HTTP/2, where each cookie is a header and a repeated header costs the client one byte.
+const HEADERS_MAX: usize = 256;
 /// Maximum time for a password check or for the response of an authentication service.
 const AUTH_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -39,7 +40,8 @@ pub struct Connection {
 impl Connection {
     pub async fn respond(&self, request: Request<Incoming>) -> Response<Download> {
         let (mut head, body) = request.into_parts();
-        let (upload, upgrade) = (Upload::new(&head, body), head.extensions.remove::<OnUpgrade>());
+        let (upload, upgrade) =
+            (Upload::new(&head, body, self.permit.caller()), head.extensions.remove::<OnUpgrade>());
         let (is_http1, is_head) = (head.version < Version::HTTP_2, head.method == Method::HEAD);
         let origin =
             Origin::of(&head.headers, self.permit.peer(), self.is_tls, &self.gateway.routes.load().settings);
@@ -82,10 +84,13 @@ struct Exchange<'a> {
     in_flight: InFlight,
 }
 
-impl Exchange<'_> {
+impl<'a> Exchange<'a> {
     async fn route(&mut self) -> Result<Response, Refusal> {
         if self.head.method == Method::CONNECT || headers::has_unknown_coding(&self.head.headers) {
             return Err(Refusal::Unsupported);
+        }
+        if self.head.headers.len() > HEADERS_MAX {
+            return Err(Refusal::Headers);
         }
         let host = take_authority(&mut self.head).ok_or(Refusal::Host)?.host().parse::<Host>().ok();
         headers::prepare_request(&mut self.head, &self.upload);
@@ -133,6 +138,10 @@ impl Exchange<'_> {
         self.in_flight.record = Some(record);
     }
 
+    fn target(&self, port: u16) -> Target<'a> {
+        Target::new(self.connection.permit.caller(), self.origin.client, port)
+    }
+
     fn deny(&mut self) -> Refusal {
         if let Some(record) = &mut self.in_flight.record {
             record.conclude(|counts| counts.denied += 1);
@@ -147,7 +156,7 @@ impl Exchange<'_> {
             return Err(self.deny());
         }
         self.remove_identity(service);
-        self.forward(service, Target { port, protocol: BackendProtocol::Http, client, sticky: None }).await
+        self.forward(service, self.target(port)).await
     }
 
     async fn serve(&mut self, entry: &Entry, host: &Host, path: &RequestPath) -> Result<Response, Refusal> {
@@ -172,7 +181,7 @@ impl Exchange<'_> {
             check.map_err(|_| Refusal::Limited)?.then_some(()).ok_or(Refusal::Unauthorized)?;
         }
         if let Some(check) = &options.forward_auth
-            && let Some(denial) = Box::pin(self.authenticate(check)).await?
+            && let Some(denial) = Box::pin(self.authenticate(check, host)).await?
         {
             return Ok(denial);
         }
@@ -185,7 +194,7 @@ impl Exchange<'_> {
         forwarded::set_all(&mut self.head.headers, &parsed.request_headers);
 
         let mut response = self
-            .forward(service, Target { port: route.port, protocol: options.backend, client, sticky })
+            .forward(service, Target { protocol: options.backend, sticky, ..self.target(route.port) })
             .await?;
         let task = self.in_flight.lease.as_ref().map(|lease| lease.task.id).filter(|id| sticky != Some(*id));
         if let Some((name, id)) = options.sticky_cookie.as_ref().zip(task) {
@@ -199,20 +208,16 @@ impl Exchange<'_> {
 
     /// Returns the URL to which the request must be redirected.
     fn redirect(&self, route: &Route, host: &Host) -> Option<String> {
+        let port = || headers::host(&self.head.headers).and_then(|it| it.port_u16());
         let (scheme, host, port) = if route.scheme == Scheme::Https && !self.origin.is_secure {
-            // A client that uses the default port reaches the gateway through the default ports of a router.
-            let port = headers::host(&self.head.headers).and_then(|it| it.port_u16());
-            let https_port = self.connection.gateway.routes.load().settings.https_port;
-            ("https", host, port.map(|_| https_port).filter(|port| *port != 443))
+            // If a router translates the HTTP port, assume that it also translates port 443.
+            let settings = &self.connection.gateway.routes.load().settings;
+            let is_direct = port().unwrap_or(80) == settings.http_port;
+            ("https", host, Some(settings.https_port).filter(|port| is_direct && *port != 443))
         } else {
-            let host = route.options.redirect.as_ref()?;
-            (self.origin.scheme(), host, headers::host(&self.head.headers).and_then(|it| it.port_u16()))
+            (self.origin.scheme(), route.options.redirect.as_ref()?, port())
         };
-        Some(format!(
-            "{scheme}://{host}{}{}",
-            port.map(|port| format!(":{port}")).unwrap_or_default(),
-            self.head.uri
-        ))
+        Some(format!("{scheme}://{}{}", authority(host, port), self.head.uri))
     }
 
     fn set_path(&mut self, path: &str) -> Result<(), AmbiguousPath> {
@@ -237,27 +242,28 @@ impl Exchange<'_> {
     }
 
     /// Sends the request's headers to the authentication service. Returns that service's response unless it approves.
-    async fn authenticate(&mut self, check: &ForwardAuth) -> Result<Option<Response>, Refusal> {
+    async fn authenticate(&mut self, check: &ForwardAuth, host: &Host) -> Result<Option<Response>, Refusal> {
         let (balancer, protocol) =
             self.connection.gateway.routes.load().authenticator(check).ok_or(Refusal::Disabled)?;
         let (mut head, ()) = Request::get(&check.path).body(()).map_err(|_| Refusal::Disabled)?.into_parts();
         head.headers = self.head.headers.clone();
         headers::remove_hop_by_hop(&mut head.headers, false);
         headers::remove_if(&mut head.headers, |name| name.starts_with("content-") || name.starts_with("if-"));
+        // The service's rules may not recognise another spelling of the host.
+        let port =
+            headers::host(&head.headers).and_then(|it| it.port_u16()).filter(|it| ![80, 443].contains(it));
+        head.headers.insert(HOST, value(&authority(host, port))?);
         self.origin.without_proxy().describe(&mut head.headers);
         head.headers.insert("x-forwarded-method", value(self.head.method.as_str())?);
         head.headers.insert("x-forwarded-uri", value(&self.head.uri.to_string())?);
         head.headers.insert(HOST, value(&format!("{}:{}", check.service, check.port))?);
 
-        let (target, empty) = (
-            Target { port: check.port, protocol, client: self.origin.client, sticky: None },
-            Upload::default(),
-        );
+        let (target, empty) = (Target { protocol, ..self.target(check.port) }, Upload::default());
         let verdict = timeout(AUTH_TIMEOUT, forward::send(&balancer, target, &head, &empty, |_| {})).await;
         let Ok(Ok((verdict, lease))) = verdict else { return Err(Refusal::Authenticator) };
         if !verdict.status().is_success() {
             self.in_flight.lease = Some(lease);
-            return relay(verdict, &head).map(Some);
+            return relay(verdict, &head, target.caller).map(Some);
         }
         for name in check.headers.iter().filter_map(|name| name.parse::<HeaderName>().ok()) {
             self.head
@@ -267,8 +273,9 @@ impl Exchange<'_> {
         Ok(None)
     }
 
-    async fn forward(&mut self, service: &Service, target: Target) -> Result<Response, Refusal> {
-        let record = &mut self.in_flight.record;
+    async fn forward(&mut self, service: &Service, target: Target<'_>) -> Result<Response, Refusal> {
+        let (record, target) =
+            (&mut self.in_flight.record, Target { isolates_body: service.is_restricted, ..target });
         let sent = forward::send(&service.balancer, target, &self.head, &self.upload, |attempt| {
             if let Some(record) = record {
                 record.observe(&attempt);
@@ -279,12 +286,12 @@ impl Exchange<'_> {
             let _infallible = write!(line, " task={}", lease.task.name);
         }
         self.in_flight.lease = Some(lease);
-        relay(response, &self.head)
+        relay(response, &self.head, target.caller)
     }
 }
 
 /// Converts a task's response to `request` for the client. Fails for a protocol switch that was not requested.
-fn relay(mut response: Response<Incoming>, request: &Parts) -> Result<Response, Refusal> {
+fn relay(mut response: Response<Incoming>, request: &Parts, caller: &Caller) -> Result<Response, Refusal> {
     let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     let protocol = response.headers().get(UPGRADE).and_then(|it| it.to_str().ok());
     let is_requested = protocol.is_some_and(|it| headers::has_token(&request.headers, UPGRADE, it));
@@ -292,8 +299,15 @@ fn relay(mut response: Response<Incoming>, request: &Parts) -> Result<Response, 
         return Err(Refusal::Response);
     }
     headers::remove_hop_by_hop(response.headers_mut(), switches);
-    *response.version_mut() = Version::HTTP_11;
-    Ok(response.map(boxed))
+    if std::mem::replace(response.version_mut(), Version::HTTP_11) != Version::HTTP_2 {
+        return Ok(response.map(boxed));
+    }
+    let caller = caller.clone();
+    let release = move |frame: Frame<Bytes>| {
+        caller.release(frame.data_ref().map_or(0, Bytes::len));
+        frame
+    };
+    Ok(response.map(|body| boxed(body.map_frame(release))))
 }
 
 /// Moves the request's authority to `Host`, and returns it. Returns `None` if it is missing, invalid or ambiguous.
@@ -313,6 +327,10 @@ fn take_authority(head: &mut Parts) -> Option<Authority> {
         head.uri = head.uri.path_and_query()?.clone().into();
     }
     Some(authority)
+}
+
+fn authority(host: &Host, port: Option<u16>) -> String {
+    port.map_or_else(|| host.to_string(), |port| format!("{host}:{port}"))
 }
 
 /// Converts a part of a parsed request to a header value.

@@ -16,6 +16,8 @@ use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Semaphore;
+use tokio_util::io::InspectReader;
 use tower::{BoxError, ServiceExt as _};
 use tower_http::compression::Compression;
 use tower_http::compression::predicate::SizeAbove;
@@ -26,6 +28,9 @@ use crate::forward::{self, Lease, UploadError, headers};
 
 /// Minimum size of a response that is compressed, in bytes.
 const COMPRESSED_MIN: u16 = 1024;
+
+/// The permits to compress, each of which takes about 300 KB. Further responses are not compressed.
+static COMPRESSORS: Semaphore = Semaphore::const_new(256);
 
 pub type Response<B = UnsyncBoxBody<Bytes, BoxError>> = hyper::Response<B>;
 
@@ -38,6 +43,8 @@ pub(super) enum Refusal {
     Path(#[from] mesh_route::AmbiguousPath),
     #[error("the method or transfer coding is not supported")]
     Unsupported,
+    #[error("the request has too many headers")]
+    Headers,
     #[error("no route matches this host and path")]
     NoRoute,
     #[error("this host needs a connection of its own")]
@@ -77,6 +84,7 @@ impl From<Refusal> for Response {
             Refusal::Host | Refusal::Path(_) | Refusal::Forward(Upload(UploadError::Broken)) => {
                 StatusCode::BAD_REQUEST
             }
+            Refusal::Headers => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             Refusal::Forbidden => StatusCode::FORBIDDEN,
             Refusal::NoRoute => StatusCode::NOT_FOUND,
             Refusal::Forward(Upload(UploadError::Stalled)) => StatusCode::REQUEST_TIMEOUT,
@@ -120,21 +128,28 @@ pub async fn compress(request: Parts, response: Response) -> Response {
     {
         return response;
     }
+    let Ok(permit) = COMPRESSORS.try_acquire() else { return response };
     let mut original = Some(response);
     let source = tower::service_fn(move |_| {
         std::future::ready(Ok::<_, Infallible>(original.take().unwrap_or_default()))
     });
     let layer = Compression::new(source).compress_when(SizeAbove::new(COMPRESSED_MIN));
     let Ok(mut response) = layer.oneshot(Request::from_parts(request, ())).await;
+    if !response.headers().contains_key(CONTENT_ENCODING) {
+        return response.map(boxed);
+    }
     // A strong validator promises identical bytes (RFC 9110, section 8.8.1).
-    if response.headers().contains_key(CONTENT_ENCODING)
-        && let Some(tag) =
-            response.headers_mut().get_mut(ETAG).filter(|tag| tag.as_bytes().starts_with(b"\""))
+    if let Some(tag) = response.headers_mut().get_mut(ETAG).filter(|tag| tag.as_bytes().starts_with(b"\""))
         && let Ok(weak) = [b"W/", tag.as_bytes()].concat().try_into()
     {
         *tag = weak;
     }
-    response.map(boxed)
+    response.map(|body| {
+        boxed(body.map_frame(move |frame| {
+            let _held = &permit;
+            frame
+        }))
+    })
 }
 
 /// The resources that a request holds until its response has ended.
@@ -151,7 +166,10 @@ impl InFlight {
         let (Some(record), Some(lease)) = (&mut self.record, &self.lease) else { return };
         let relay = async {
             if let Ok((client, backend)) = tokio::try_join!(client, backend) {
-                tunnel(TokioIo::new(client), TokioIo::new(backend), record).await;
+                let client = InspectReader::new(TokioIo::new(client), |data| {
+                    self.permit.connection.caller().release(data.len())
+                });
+                tunnel(client, TokioIo::new(backend), record).await;
             }
         };
         self.permit.connection.until_shed(lease.task.clone().while_present(relay)).await;

@@ -36,6 +36,8 @@ pub struct Service {
     /// The headers that only an authentication service may set. A task cannot tell which route a request took, so they
     /// are removed on all routes.
     pub identity_headers: Vec<String>,
+    /// Whether any route has access rules.
+    pub is_restricted: bool,
     /// The table's entry, without its backends.
     source: protocol::Service,
 }
@@ -134,7 +136,14 @@ impl Routes {
             .collect();
         identity_headers.sort();
         identity_headers.dedup();
-        let service = Arc::new(Service { name: name.clone(), balancer, identity_headers, source });
+        let is_restricted = source
+            .routing
+            .routes
+            .iter()
+            .map(|route| &route.options)
+            .any(|it| it.basic_auth.is_some() || it.forward_auth.is_some() || it.clients.is_some());
+        let service =
+            Arc::new(Service { name: name.clone(), balancer, identity_headers, is_restricted, source });
         for mut route in service.source.routing.routes.iter().cloned() {
             let parsed = Parsed::new(&route, &service.source).unwrap_or_else(|reason| {
                 route.disabled.get_or_insert(reason);
@@ -170,7 +179,15 @@ impl Routes {
             });
             entry.route.disabled.clone().or(unreachable).map(|reason| (entry.name.route.clone(), reason))
         });
-        Status { routes: disabled.collect(), certificates: self.certificate_errors.clone() }
+        // A new host lacks its certificate only for one commit, but a rebooted node lacks all until a manager responds.
+        let missing =
+            self.hosts.keys().filter(|host| self.certificates.is_empty() && self.has_https_route(host));
+        let missing =
+            missing.map(|host| (host.clone(), "no manager has sent the certificate yet".to_owned()));
+        Status {
+            routes: disabled.collect(),
+            certificates: missing.chain(self.certificate_errors.clone()).collect(),
+        }
     }
 
     /// Returns the tasks and the protocol of an authentication service, if the gateway may connect to it.

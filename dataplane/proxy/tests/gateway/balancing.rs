@@ -147,3 +147,14 @@ async fn replaced_gateway_finishes_requests() {
     assert_eq!(echo.data().await.unwrap().unwrap(), "late");
     soon(drained).await.unwrap();
 }
+
+#[tokio::test]
+async fn grpc_call_to_http1_service_blames_no_task() {
+    let (world, listener, _task) = with_reserve(Options::default()).await;
+    let call =
+        Request::post("https://a.example.test/").header("content-type", "application/grpc").body(()).unwrap();
+    let (response, _) = world.http2().await.send_request(call, true).unwrap();
+    answer(&listener, "HTTP/1.1 400 Bad Request\r\n\r\n").await;
+    response.await.unwrap();
+    assert_eq!(world.gateway.report().traffic.into_iter().map(|(it, _)| it.task).collect::<Vec<_>>(), [None]);
+}

@@ -10,7 +10,7 @@ use crate::support::*;
 #[tokio::test]
 async fn http_redirects_except_for_challenges() {
     let (mut world, _task) = World::with_task(protected()).await;
-    world.table.settings.https_port = 8443;
+    (world.table.settings.http_port, world.table.settings.https_port) = (8080, 8443);
     world.table.settings.challenges.insert("token".into(), "token.key".into());
     world.edit("web", |web| web.routing.routes[0].scheme = Scheme::Https);
     assert_has(&world.get("/a?b", "").await, &[" 308 ", "Location: https://a.example.test/a?b\r\n"]);
@@ -80,6 +80,10 @@ async fn client_lists_believe_only_trusted_proxies() {
     {
         assert_eq!(from(&world, hops).await, status, "{hops}");
     }
+    world.table.settings.nodes = vec![world.http.ip()];
+    world.apply();
+    assert_eq!(from(&world, "203.0.113.1").await, 403, "any task can send from a node's address");
+    world.table.settings.trusted_proxies = vec![world.http.ip().into()];
     world.table.settings.proxy_protocol = true;
     let rules = mesh_policy::parse(mesh_policy::Label::Clients, "203.0.113.1", "").unwrap().into();
     world.edit("web", |web| {
@@ -155,4 +159,12 @@ async fn fallback_serves_unknown_hosts_with_own_certificate() {
         write(&mut tls, &request("GET /", "")).await;
         assert_eq!(statuses(&rest(tls).await), [status]);
     }
+}
+
+#[tokio::test]
+async fn missing_certificate_is_reported() {
+    let (mut world, _task) = World::with_task(Options::default()).await;
+    assert!(world.apply().certificates.is_empty());
+    world.table.certificates.clear();
+    assert!(world.apply().certificates.contains_key(HOST));
 }

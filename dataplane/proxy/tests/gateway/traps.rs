@@ -56,6 +56,8 @@ async fn ambiguous_framing_smuggles_no_request() {
         assert_eq!(statuses(&response)[0], status, "{head}");
         assert!(task.take().iter().all(|seen| !seen.starts_with("GET /hidden")), "{head}");
     }
+    // A task that ignores the body must not read it as the next request.
+    assert_has(&world.post("/", &hidden).await, &["\nconnection: close\n"]);
 }
 
 #[tokio::test]
@@ -69,7 +71,7 @@ async fn forged_headers_reach_neither_task_nor_authenticator() {
     world.route("auth", "auth.example.test", check.address, Options::default());
     world.route("web", "a.example.test/public", task.address, Options::default());
     let names = "X-Forwarded-Host X-Forwarded-Prefix X_Forwarded_For X-Forwarded-Uri Forwarded X-Real-IP X-Original-URL \
-                 Remote-User Remote_User Remote.User X-User x_user";
+                 Remote-User Remote_User Remote.User X-User x_user SCRIPT_NAME";
     let forged = names.replace(' ', ": evil\r\n")
         + ": evil\r\nConnection: X-Forwarded-Host, X-Forwarded-For, Host\r\n";
     for path in ["/", "/public"] {
@@ -92,7 +94,7 @@ async fn path_tricks_do_not_bypass_protection() {
         task.address,
         Options { strip_prefix: true, ..Options::default() },
     );
-    let ambiguous = r"//admin /ADMIN /admin%2Fx /admin;x /x/..;/admin /x/..%2Fadmin /\admin /api/admin /api//admin /%%36%31dmin";
+    let ambiguous = r"//x/admin /\x/admin //admin /ADMIN /admin%2Fx /admin;x /x/..;/admin /x/..%2Fadmin /\admin /api/admin /api//admin /%%36%31dmin";
     for (status, paths) in
         [(401, "/x/%2e%2e/admin /%61dmin /api/../admin/ /../admin /./admin?x"), (400, ambiguous)]
     {
@@ -154,13 +156,17 @@ async fn silent_clients_are_disconnected() {
         streams.push(open(address, text).await);
     }
     let handshaken = world.tls(world.https, HOST).await.unwrap();
-    streams.push(open(world.http, &keep_alive("GET /", "")).await);
-    read_until(&mut streams[4], "\n\n").await;
-    skip(181).await;
+    let mut idle = open(world.http, &keep_alive("GET /", "")).await;
+    read_until(&mut idle, "\n\n").await;
+    skip(11).await;
     rest(handshaken).await;
     for stream in streams {
         assert_eq!(rest(stream).await, "");
     }
+    write(&mut idle, &keep_alive("GET /", "")).await;
+    read_until(&mut idle, "\n\n").await;
+    skip(181).await;
+    assert_eq!(rest(idle).await, "");
 }
 
 #[tokio::test]

@@ -136,7 +136,7 @@ fn updates_and_rollbacks_keep_authentication() {
         ("https=a:1 .basic-auth=one", "https=b:1", "b=one", "a=one"),
         ("https=a:1", "https=b:1 .basic-auth@b=one", "b=one", "a=one"),
         ("https=a:1", "https=b:1,b/x:1 .basic-auth@b/x=one", "b= b/x=one", "a= a/x=one"),
-("https=a:1 .basic-auth=one", "", "", "a=one"),
+        ("https=a:1 .basic-auth=one", "", "", "a=one"),
         ("https=a:1 .basic-auth@a=one", "https=a:1", "a=one", "a=one"),
         ("https=a:1 .basic-auth=one", "https=a:1 .basic-auth=two", "a=two", "a=two"),
         ("https=a:1 .basic-auth=one", "https=a:1 .basic-auth=(unset)", "a=", "a=one"),

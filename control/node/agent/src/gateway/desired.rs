@@ -1,6 +1,7 @@
 //! Computes the gateway's table from the assignments. The cost of a change depends only on the services that it affects.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
@@ -88,9 +89,11 @@ impl GatewayRenderer {
         }
         self.certificates.clone_from(&set.certificates);
         table.settings = Settings {
+            http_port: view.http_port,
             https_port: view.https_port,
             trusted_proxies: view.trusted_proxies.clone(),
             proxy_protocol: view.proxy_protocol,
+            nodes: if view.trusted_proxies.is_empty() { Vec::new() } else { node_addresses(set) },
             challenges: set.challenges.clone().into_iter().collect(),
         };
         self.desired = Some(DesiredGateway {
@@ -99,6 +102,15 @@ impl GatewayRenderer {
             is_restored: self.is_restored,
         });
     }
+}
+
+/// Returns the addresses of all nodes. A worker could claim a proxy's address, so only gateway nodes need no proof.
+fn node_addresses(set: &AssignmentSet) -> Vec<IpAddr> {
+    let gateways = set.networks.get(&GATEWAY_NETWORK).into_iter().flat_map(|it| it.gateways.keys());
+    let claimed = gateways
+        .filter_map(|node| set.peers.get(node))
+        .flat_map(|peer| peer.addresses.iter().copied().map(IpAddr::V4).chain([peer.address]));
+    set.peers.values().filter(|peer| !peer.is_unproven).map(|peer| peer.address).chain(claimed).collect()
 }
 
 fn secret_names(view: &ServiceView) -> impl Iterator<Item = &String> {
