@@ -17,7 +17,9 @@ fn occupied_port_is_reported_and_stalls_no_update() {
     assert_eq!(pid(&lab, 2, "gateway"), None);
     create_web(&lab, "--replicas 2");
     let holder = lab.inside(Machine::Node(node_name(2)), || TcpListener::bind("127.0.0.1:8443")).unwrap();
-    lab.must("swarm update --gateway-https-port 8443");
+    // The move would be refused while n2 is a gateway node.
+    lab.must("swarm update --gateway-https-port 8443 --gateway-constraint node.role==manager");
+    lab.must("swarm update --gateway-constraint none");
     let url = format!("https://{HOST}:8443/");
     wait_served(&lab, [1], &url);
     for command in [&["doctor"][..], &["route", "ls"]] {

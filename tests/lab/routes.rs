@@ -43,6 +43,7 @@ fn route_options_reach_the_gateway() {
     expect(&format!("htpasswd -nbB me two >admins.htpasswd; {deploy}"), 0, "no task is replaced");
     expect_status("me:two", "200");
     expect(deploy, 0, "is up to date");
+    expect("echo me:bad | meshctl secret rotate -d shop_admins -", 1, "removed shop_admins.v3");
     expect("htpasswd -nbB me three | meshctl secret rotate -d shop_admins -", 0, "updating shop_web");
     expect_status("me:three", "200");
     expect("meshctl service rollback -d shop_web", 0, "the rollback keeps mesh.route.basic-auth");
@@ -53,9 +54,9 @@ fn route_options_reach_the_gateway() {
     expect(&format!("{create} -p shop.example.com:80/http mesh/whoami:1"), 1, "in use by service shop_web");
     expect(&format!("{create} -p 443:80 mesh/whoami:1"), 1, "which the gateway needs");
     expect("meshctl service ls", 0, "shop.example.com/admin->80/https");
-    lab.wait("the route to be ready", || {
+    lab.wait("the route to be configured", || {
         let rows = run("meshctl route ls --format '{{.Route}} {{.Backends}} {{.Options}} {{.Status}}'").ok();
-        rows.contains("shop.example.com/admin 2 basic-auth,clients,hsts,compress ready").then_some(())
+        rows.contains("shop.example.com/admin 2 basic-auth,clients,hsts,compress configured").then_some(())
     });
     expect(&format!("meshctl explain {URL}admin"), 0, "every backend listens on port 80");
     expect(&format!("meshctl explain 198.51.100.1 {URL}%61dmin"), 1, "does not allow 198.51.100.1");
@@ -68,9 +69,21 @@ fn route_options_reach_the_gateway() {
     );
     lab.wait_converged();
     expect(&format!("meshctl explain {URL}api"), 1, "does not listen on port 81");
-    expect(
-        "meshctl swarm update --gateway-constraint node.labels.edge==true; meshctl route ls",
-        0,
-        "no node matches",
-    );
+
+    run(&format!("{create} --replicas 0 -p auth.test:82/http mesh/whoami:1")).ok();
+    run("meshctl service update -d --label-add mesh.route.forward-auth=http:///other:82/ shop_web").ok();
+    let wait_for =
+        |script: &str, text: &str| lab.wait(text, || run(script).stdout.contains(text).then_some(()));
+    wait_for("meshctl route ls", "no authentication backend");
+    run("meshctl service scale -d other=1").ok();
+    wait_for(&format!("meshctl explain {URL}"), "does not listen on port 82");
+
+    let constrain = "meshctl swarm update --gateway-constraint";
+    expect(&format!("{constrain} node.labels.edge==true"), 1, "no node matches");
+    run(&format!("meshctl node update --label-add edge=true n1 && {constrain} node.labels.edge==true")).ok();
+    expect("meshctl node update --label-rm edge n1; meshctl route ls", 0, "no node matches");
+    expect("meshctl doctor", 1, "no node matches");
+    run(&format!("{constrain} ''")).ok();
+    lab.fault(&["kill", "n2"]);
+    wait_for("meshctl route ls", "n2: its meshd is not connected");
 }

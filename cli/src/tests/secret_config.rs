@@ -185,8 +185,8 @@ async fn services_use_new_secret_after_secret_is_rotated() {
     ]);
     assert_eq!(
         daemon.meshctl(&["secret", "rotate", "-d", "old", path]).await,
-        "old.v2\nupdating web to old.v2\nset `name: old.v2` for this secret in the Compose file of stack \
-         shop, or the next `stack deploy` will revert to the older version\n"
+        "old.v2\nupdating web to old.v2\nthe next `stack deploy` of shop will revert this secret; to keep the new \
+         content, write it to the `file`, or use `external: true` and `name: old.v2` instead\n"
     );
     let sent = daemon.changes();
     assert_eq!(sent.len(), 2, "{sent:?}");

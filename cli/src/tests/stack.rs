@@ -316,8 +316,8 @@ async fn deploy_warns_when_it_reverts_a_secret_to_an_older_version() {
     assert_eq!(
         daemon.meshctl(&words).await,
         format!(
-            "{updating}service shop_web will be reverted from secret shop_key.v2 to shop_key; to keep the newer \
-             version, set `name: shop_key.v2` in the Compose file\n"
+            "{updating}service shop_web will be reverted from secret shop_key.v2 to shop_key; to keep the new \
+             content, write it to the `file`, or use `external: true` and `name: shop_key.v2` instead\n"
         )
     );
 }

@@ -8,7 +8,7 @@ use mesh_route::{Host, Prefix, Route, Scheme, Users};
 
 use crate::label::{self, GatewayValues, OFF, excerpt, option_for, route_option};
 use crate::object::Service;
-use crate::port::{DYNAMIC_PORTS, Protocol};
+use crate::port::{DYNAMIC_PORTS, Port, Protocol};
 use crate::refusal::Refusal;
 use crate::spec::{Constraint, ConstraintKey, ServiceSpec};
 use crate::store::{ObjectKind, Store, UniqueValue};
@@ -20,13 +20,14 @@ fn invalid(key: &str, reason: impl Into<String>) -> Refusal {
     Refusal::invalid(format!("label {key}"), reason)
 }
 
-/// Fails if `spec` adds an option without effect. An option of the `stored` spec may outlive its routes.
+/// Fails if `spec` adds an option without effect, or omits one that a nested route needs. An option of the `stored`
+/// spec may outlive its routes.
 pub(crate) fn check_options(spec: &ServiceSpec, stored: Option<&ServiceSpec>) -> Result<(), Refusal> {
     match idle_options(spec).find(|(key, _)| stored.is_none_or(|old| !old.labels.contains_key(*key))) {
         Some((key, need)) => {
             Err(invalid(key, format!("the option applies to no {need}; add one, or remove the label")))
         }
-        None => Ok(()),
+        None => access::check_nested(spec),
     }
 }
 
@@ -137,7 +138,7 @@ fn check_redirect(store: &Store, spec: &ServiceSpec, route: &Route) -> Result<()
     Ok(())
 }
 
-/// Checks the gateway's settings against each other and the published ports.
+/// Checks the gateway's settings against each other, the published ports and the nodes.
 pub(crate) fn check_settings(store: &Store, values: &GatewayValues) -> Result<(), Refusal> {
     for (key, port) in [label::GATEWAY_HTTP_PORT, label::GATEWAY_HTTPS_PORT].into_iter().zip(values.ports()) {
         let user = match store.tcp_publishers(port).next().filter(|_| store.has_gateway()) {
@@ -159,7 +160,7 @@ pub(crate) fn check_settings(store: &Store, values: &GatewayValues) -> Result<()
     }
     let reason = match values.constraint.as_ref().map(|text| text.parse().map(|it: Constraint| it.key)) {
         None | Some(Ok(ConstraintKey::NodeId | ConstraintKey::NodeRole | ConstraintKey::NodeLabel(_))) => {
-            return Ok(());
+            return check_nodes(store, values);
         }
         Some(Ok(key)) => format!(
             "a node could change its own {key} to receive the private keys; use node.labels.KEY, node.role or node.id"
@@ -167,6 +168,30 @@ pub(crate) fn check_settings(store: &Store, values: &GatewayValues) -> Result<()
         Some(Err(error)) => error.to_string(),
     };
     Err(invalid(label::GATEWAY_CONSTRAINT, reason))
+}
+
+/// Fails if a change to `values` leaves existing routes without a gateway node, or moves them to an occupied port.
+fn check_nodes(store: &Store, values: &GatewayValues) -> Result<(), Refusal> {
+    let Some(cluster) = store.cluster().filter(|_| store.has_gateway()) else { return Ok(()) };
+    let old = &cluster.spec.labels.parsed().gateway;
+    let nodes = || store.nodes().filter(|node| node.suits_gateway(values.constraint.as_deref()));
+    if values.constraint != old.constraint && nodes().next().is_none() {
+        let reason =
+            "no node matches, so all routes would stop; correct the constraint, or label a node first";
+        return Err(invalid(label::GATEWAY_CONSTRAINT, reason));
+    }
+    for (key, port) in [label::GATEWAY_HTTP_PORT, label::GATEWAY_HTTPS_PORT].into_iter().zip(values.ports()) {
+        if let Some(port) = Port::new(port).filter(|_| !old.ports().contains(&port))
+            && let Some(node) = nodes().find(|it| it.description.listening.contains(&(port, Protocol::Tcp)))
+        {
+            let name = &node.description.hostname;
+            return Err(invalid(
+                key,
+                format!("a process on node {name} uses port {port}; stop it, or choose another port"),
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the reason why `route` responds with status 503, as far as the store shows it.
@@ -198,14 +223,14 @@ pub fn warnings(before: &Store, after: &Store, service: &Service) -> Vec<String>
         all.extend(
             disabled_reason(after, route).map(|reason| format!("route {route} is disabled: {reason}")),
         );
-        let replaced = old.filter(|old| old.spec_version != service.spec_version);
-        if replaced.and_then(|old| old.spec.route_like(route)).is_some_and(|it| it.port != route.port) {
+        if old.and_then(|old| old.spec.route_like(route)).is_some_and(|it| it.port != route.port) {
             all.push(format!(
                 "route {route} uses port {} at once, so requests can fail until all tasks listen on that port",
                 route.port
             ));
         }
         if old.is_none_or(|old| old.spec.route_like(route).is_none()) {
+            all.extend(access::nested_in_other(after, spec, route));
             all.extend(access::bypass(spec, spec, route).or_else(|| access::bypass(&old?.spec, spec, route)));
         }
         if route.scheme != Scheme::Https && route.options.basic_auth.is_some() {

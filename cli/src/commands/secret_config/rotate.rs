@@ -12,7 +12,7 @@ use mesh_api::engine::service::{Service, ServiceSpec};
 use mesh_compose::NAMESPACE_LABEL;
 
 use super::create::read_data;
-use super::version::split_version;
+use super::version::{keep_advice, split_version};
 use crate::client::{Client, ContentKind, ImageOptions, Rotate};
 use crate::commands::service::flags::WaitFlags;
 use crate::commands::service::flags::secret_config::ContentReference;
@@ -64,15 +64,15 @@ pub async fn run(
     };
     let id = client.create_content(kind, &spec).await?;
     output.line(&spec.name)?;
-    if matches!(kind, ContentKind::Secret) {
-        rotate_dns_secret(&spec.name, client, output).await?;
-    }
+    let is_used_by_acme =
+        matches!(kind, ContentKind::Secret) && rotate_dns_secret(&spec.name, client, output).await?;
     let old: Vec<String> = versions.into_values().map(|version| version.id).collect();
-    roll_out(kind, &Replacement { old, id, name: spec.name }, args.wait, client, output).await
+    roll_out(kind, &Replacement { old, id, name: spec.name, is_used_by_acme }, args.wait, client, output)
+        .await
 }
 
-/// Makes ACME use the secret `name`, if it uses another version of that secret.
-async fn rotate_dns_secret(name: &str, client: &Client, output: &mut Output) -> Result<(), CliError> {
+/// Makes ACME use the secret `name`, if it uses another version of that secret. Returns whether it does.
+async fn rotate_dns_secret(name: &str, client: &Client, output: &mut Output) -> Result<bool, CliError> {
     let mut swarm = client.swarm().await?;
     if let Some(used) = swarm.spec.labels.get_mut(mesh_api::label::ACME_DNS_SECRET)
         && split_version(used).0.eq_ignore_ascii_case(split_version(name).0)
@@ -80,8 +80,9 @@ async fn rotate_dns_secret(name: &str, client: &Client, output: &mut Output) -> 
         name.clone_into(used);
         client.update_swarm(swarm.version.index, &swarm.spec, Rotate::default()).await?;
         output.note(&format!("ACME now uses the DNS credentials in {name}."));
+        return Ok(true);
     }
-    Ok(())
+    Ok(false)
 }
 
 /// Returns all versions of a secret or config, keyed by version number. `name` can be the name of any version.
@@ -100,6 +101,7 @@ struct Replacement {
     old: Vec<String>,
     id: String,
     name: String,
+    is_used_by_acme: bool,
 }
 
 impl Replacement {
@@ -162,6 +164,10 @@ async fn roll_out(
             }
         }
     }
+    if failed && changed.is_empty() && !new.is_used_by_acme {
+        client.remove_content(kind, &new.id).await?;
+        return Err(CliError::Failed(format!("removed {}, because no service accepted it", new.name)));
+    }
     for service in &changed {
         output.note(&format!("updating {} to {}", service.spec.name, new.name));
     }
@@ -172,15 +178,15 @@ async fn roll_out(
     if failed { Err(CliError::AlreadyReported) } else { Ok(()) }
 }
 
-/// Prints a warning for each stack that has a service in `changed`. The warning tells the user to put the new version's
-/// name into the stack's Compose file.
+/// Prints a warning for each stack that has a service in `changed`. The warning tells the user how to keep the new
+/// version in the next deployment.
 fn warn_about_compose_files(kind: ContentKind, name: &str, changed: &[Service], output: &mut Output) {
     let stacks = changed.iter().filter_map(|service| service.spec.labels.get(NAMESPACE_LABEL));
     for stack in stacks.collect::<BTreeSet<_>>() {
         output.note(&format!(
-            "set `name: {name}` for this {} in the Compose file of stack {stack}, or the next `stack \
-             deploy` will revert to the older version",
-            kind.name()
+            "the next `stack deploy` of {stack} will revert this {}; {}",
+            kind.name(),
+            keep_advice(name)
         ));
     }
 }

@@ -16,6 +16,13 @@ pub fn split_version(name: &str) -> (&str, u64) {
     split().unwrap_or((name, 1))
 }
 
+/// Explains how a Compose file keeps the version `name`. A `name` beside a `file` would get the file's old content.
+pub fn keep_advice(name: &str) -> String {
+    format!(
+        "to keep the new content, write it to the `file`, or use `external: true` and `name: {name}` instead"
+    )
+}
+
 /// Finds the secrets or configs that would go back to an older version if the service spec `present` were replaced by
 /// `wanted`. Returns (older name, newer name) pairs, such as `("key", "key.v2")`.
 pub fn find_downgrades<R: ContentReference>(

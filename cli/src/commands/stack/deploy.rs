@@ -14,7 +14,7 @@ use super::plan::{Deployment, StackFlags, describe_effect};
 use super::rm::{RemovalOutcome, remove_services, wait_for_tasks};
 use super::traffic::find_blocked;
 use crate::client::{Client, ContentKind, ImageOptions};
-use crate::commands::secret_config::version::find_downgrades;
+use crate::commands::secret_config::version::{find_downgrades, keep_advice};
 use crate::commands::service::flags::WaitFlags;
 use crate::commands::service::flags::secret_config::{ContentReference, find_ids};
 use crate::commands::service::wait::{ServiceChange, wait_for_services};
@@ -274,10 +274,10 @@ fn warn_about_downgrades<R: ContentReference>(
 ) {
     for (wanted, present) in find_downgrades::<R>(spec, &mut current.spec.clone()) {
         output.note(&format!(
-            "service {} will be reverted from {} {present} to {wanted}; to keep the newer \
-             version, set `name: {present}` in the Compose file",
+            "service {} will be reverted from {} {present} to {wanted}; {}",
             current.spec.name,
-            R::KIND.name()
+            R::KIND.name(),
+            keep_advice(&present)
         ));
     }
 }

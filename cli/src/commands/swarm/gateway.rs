@@ -33,7 +33,10 @@ impl GatewayFlags {
         let values = [
             (label::GATEWAY_HTTP_PORT, self.http_port.map(|port| port.to_string())),
             (label::GATEWAY_HTTPS_PORT, self.https_port.map(|port| port.to_string())),
-            (label::GATEWAY_CONSTRAINT, self.constraint.clone()),
+            (
+                label::GATEWAY_CONSTRAINT,
+                self.constraint.clone().map(|it| if it.is_empty() { "none".to_owned() } else { it }),
+            ),
             (label::GATEWAY_TRUSTED_PROXIES, self.trusted_proxies.clone()),
             (label::GATEWAY_PROXY_PROTOCOL, self.proxy_protocol.clone()),
         ];

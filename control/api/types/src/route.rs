@@ -35,7 +35,7 @@ pub struct RouteSummary {
     pub certificate: String,
     /// The options that are turned on, such as `basic-auth`.
     pub options: Vec<String>,
-    /// `ready`, or the reason why some requests fail.
+    /// `configured`, or the reason why some requests fail. Whether the tasks listen on the port is not checked.
     pub status: String,
 }
 

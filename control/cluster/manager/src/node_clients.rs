@@ -94,6 +94,11 @@ impl NodeClients {
         NodeClient::new(BoxCloneSyncService::new(tower::service_fn(send)))
     }
 
+    /// Returns whether the meshd of `node` has a connection to this manager.
+    pub fn is_connected(&self, node: NodeId) -> bool {
+        self.lock().get(&node).is_some_and(|it| !it.sender.is_closed())
+    }
+
     async fn send(
         self,
         node: NodeId,

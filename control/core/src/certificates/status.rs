@@ -19,6 +19,7 @@ const EXPIRY_WARNING: Duration = Duration::from_hours(14 * 24);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     /// `internal`, `secret NAME` or the ACME server's host. It is `none` before the first certificate.
+    /// It ends with `via WILDCARD` if the gateways serve the wildcard's certificate.
     pub issuer: String,
     pub not_after: Option<Timestamp>,
     /// The time of the next renewal or retry.
@@ -97,6 +98,17 @@ pub fn status(store: &Store, host: &Host, now: Timestamp) -> Option<Status> {
         let message = "the cluster's certificates have reached their limit of 12 MiB".to_owned();
         status.problem = Some(Problem { message, remedy: "remove routes, or replace them with a wildcard" });
         status.state = State::Failing;
+    }
+    let table = store.certificate_table();
+    if let Some(wildcard) = table.external_wildcard(host).filter(|_| !table.served.contains_key(host)) {
+        let served = self::status(store, &wildcard.host, now)?;
+        let (issuer, not_after) = (format!("{} via {}", served.issuer, wildcard.host), served.not_after);
+        // A host that awaits a certificate of its own keeps the state of that attempt.
+        return Some(Status {
+            issuer,
+            not_after,
+            ..if source == Source::Internal { served } else { status }
+        });
     }
     if source == Source::Internal {
         let has_email = store.cluster()?.spec.labels.parsed().acme_email.is_some();

@@ -197,3 +197,29 @@ fn renewal_window_is_followed_within_lifetime() {
         |start: Timestamp| renewal_in_window(certificate, start..start + DAY).since(START).as_secs() / 86_400;
     assert_eq!([START - DAY, START + DAY * 20, START + DAY * 200].map(day), [1, 20, 89]);
 }
+
+#[test]
+fn internal_certificate_does_not_hide_public_wildcard() {
+    let public = || Issuer::Acme(LETS_ENCRYPT.to_owned());
+    let (mut site, service) = Site::new("*.shop.com", public());
+    let routes = [("mesh.https".to_owned(), "*.shop.com:80,a.shop.com:80".to_owned())];
+    site.cluster.update_service(service, |spec| spec.labels.extend(routes)).unwrap();
+    let host: Host = "a.shop.com".parse().unwrap();
+    let issued = site.cluster.store.certificate(&site.host).unwrap().issued.clone();
+    site.write(Write::create(
+        Certificate::new(host.clone(), Issued { issuer: Issuer::Internal, ..issued }).into(),
+    ));
+    let expect_own = |site: &mut Site, expected: bool| {
+        assert_eq!(site.assignments()[1].certificates.contains_key(&host), expected);
+        let copy = Store::from_snapshot(&site.cluster.store.to_snapshot()).unwrap();
+        assert_ne!(status(&copy, &host, START).unwrap().issuer.ends_with("via *.shop.com"), expected);
+    };
+    expect_own(&mut site, false);
+    site.edit(|it| it.unused_since = Some(START));
+    expect_own(&mut site, true);
+    site.edit(|it| it.unused_since = None);
+    expect_own(&mut site, false);
+    site.host = host.clone();
+    site.edit(|it| it.issued.issuer = public());
+    expect_own(&mut site, true);
+}

@@ -98,7 +98,9 @@ pub(super) fn with_held_message(
         return Some(with_analysis(store, service, ready, now)).filter(|changed| changed != service);
     }
     let detail = if has_canaries {
-        format!("the new version gets {percent}% of new connections")
+        let routed =
+            if service.spec.routing().routes.is_empty() { "" } else { " and of the requests to its routes" };
+        format!("the new version gets {percent}% of new connections{routed}")
     } else {
         "the service has too few replicas for a canary (scale the service up to try the new version)"
             .to_owned()

@@ -12,8 +12,9 @@ use crate::time::Timestamp;
 
 /// Status message of an update in progress.
 pub(super) const IN_PROGRESS: &str = "update in progress";
-/// Suffix of the status messages of a rollback to a spec that had another network policy.
-const POLICY_KEPT: &str = "; the network policy was kept, although the previous version had other rules";
+/// Suffix of the status messages of a rollback to a spec that had another network policy or other route options.
+const POLICY_KEPT: &str =
+    "; the current network policy or route options were kept, although the previous version had others";
 
 /// Returns the initial status of the rolling update from `old` to `service`. Returns `None` if the service is a job or
 /// has no outdated replicas to replace.

@@ -1,5 +1,7 @@
 //! Keeps the [`ACCESS_OPTIONS`] of routes in updates and rollbacks, so that only an explicit request opens a route.
 
+use std::collections::BTreeSet;
+
 use mesh_route::{Route, Scheme};
 
 use super::{covering, invalid, restriction};
@@ -44,6 +46,57 @@ fn uncovered_by<'a>(
     let (key, value) = restriction(current, option, route).filter(|_| new.route_like(moved).is_none())?;
     let wider = covering(&new.routing().routes, &moved.host, &moved.path)?;
     restriction(new, option, wider).is_none_or(|it| it.0 != key && it.1 != value).then_some(wider)
+}
+
+/// Returns the other routes of `spec` that would receive requests of `route` if it did not exist.
+fn enclosing<'a>(spec: &'a ServiceSpec, route: &'a Route) -> impl Iterator<Item = &'a Route> {
+    let others =
+        move || spec.routing().routes.iter().filter(move |it| it.host != route.host || it.path != route.path);
+    let covered = others().map(|it| &it.host).filter(|it| it.wildcard().as_ref() == Some(&route.host));
+    let hosts: BTreeSet<_> = covered.chain([&route.host]).collect();
+    let found = hosts.into_iter().filter_map(move |host| covering(others(), host, &route.path));
+    found.filter(|it| it.path != route.path || it.host.is_wildcard())
+}
+
+/// Finds a restriction of `owner` around `route` that `spec` neither shares nor explicitly replaces for that route.
+/// Returns the key of the missing label, the restriction's value and the restricted route.
+fn gap(owner: &ServiceSpec, spec: &ServiceSpec, route: &Route) -> Option<(String, String, String)> {
+    restrictions(owner).next()?;
+    enclosing(owner, route).flat_map(|it| ACCESS_OPTIONS.map(|option| (it, option))).find_map(
+        |(outer, option)| {
+            let (key, value) = (format!("{option}@{route}"), restriction(owner, option, outer)?.1);
+            let is_missing = !spec.labels.contains_key(&key)
+                && spec.labels.get(option) != Some(value)
+                && (option != label::FORWARD_AUTH_HEADERS || route.options.forward_auth.is_some());
+            is_missing.then(|| (key, value.clone(), outer.to_string()))
+        },
+    )
+}
+
+fn own_gap(spec: &ServiceSpec) -> Option<(String, String, String)> {
+    spec.routing().routes.iter().find_map(|route| gap(spec, spec, route))
+}
+
+/// Fails if a route would silently open a part of another route of `spec`.
+pub(super) fn check_nested(spec: &ServiceSpec) -> Result<(), Refusal> {
+    let Some((key, value, outer)) = own_gap(spec) else { return Ok(()) };
+    let reason = format!(
+        "the route lies inside the restricted route {outer}; set this label to {value:?}, or to {OFF:?} to open it"
+    );
+    Err(invalid(&key, reason))
+}
+
+/// Describes a restricted route of another service from which `route` of `spec` takes requests.
+pub(super) fn nested_in_other(store: &Store, spec: &ServiceSpec, route: &Route) -> Option<String> {
+    let mut others =
+        store.candidate_routes(&route.host).map(|(it, _)| &it.spec).filter(|it| it.name != spec.name);
+    others.find_map(|owner| {
+        let (key, _, outer) = gap(owner, spec, route)?;
+        Some(format!(
+            "route {route} lies inside the restricted route {outer} of service {}, but lacks {key}",
+            owner.name
+        ))
+    })
 }
 
 /// Gives `wanted` the access options of `current` that it omits. Fails if it omits a restricted route whose requests
@@ -105,6 +158,25 @@ pub(crate) fn keep_in_rollback(current: &ServiceSpec, restored: &mut ServiceSpec
         }
         restrict(current, &previous, restored, &route);
     }
+    while let Some((key, value, _)) = own_gap(restored) {
+        let value = current.labels.get(&key).filter(|it| *it == OFF).cloned().unwrap_or(value);
+        restored.labels.insert(key, value);
+    }
+    keep_certificates(current, restored);
+}
+
+/// Replaces each host's own certificate in `restored` with its current one, because the old key may have leaked.
+fn keep_certificates(current: &ServiceSpec, restored: &mut ServiceSpec) {
+    let [now, before] = [current, &*restored].map(|spec| &spec.labels.parsed().routes.certificates);
+    let secured = restored.routing().routes.iter().filter(|it| it.scheme != Scheme::Http);
+    let kept = secured.filter_map(|route| {
+        let (key, old) = restriction(restored, label::CERTIFICATE, route)?;
+        let new = now.get(&route.host).filter(|new| *new != old)?;
+        let suits_all = before.iter().all(|(host, name)| name != old || now.get(host) == Some(new));
+        Some((if suits_all { key.clone() } else { format!("{}@{route}", label::CERTIFICATE) }, new.clone()))
+    });
+    let kept: Labels = kept.collect();
+    restored.labels.extend(kept);
 }
 
 /// Gives `route` of `restored` the restrictions that its requests have in `current`, even under another host.

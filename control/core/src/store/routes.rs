@@ -55,6 +55,13 @@ impl RouteIndex {
     }
 }
 
+impl Node {
+    pub(crate) fn suits_gateway(&self, constraint: Option<&str>) -> bool {
+        self.status.state != NodeState::Disconnected
+            && constraint.is_none_or(|text| text.parse::<Constraint>().is_ok_and(|it| it.matches(self)))
+    }
+}
+
 impl Store {
     /// Returns whether any service has a route or is the fallback.
     pub fn has_gateway(&self) -> bool {
@@ -73,9 +80,8 @@ impl Store {
 
     /// Returns whether `node` runs the gateway whenever a route exists.
     pub fn may_run_gateway(&self, node: &Node) -> bool {
-        let constraint = self.cluster().and_then(|it| it.spec.labels.parsed().gateway.constraint.as_ref());
-        node.status.state != NodeState::Disconnected
-            && constraint.is_none_or(|text| text.parse::<Constraint>().is_ok_and(|it| it.matches(node)))
+        let constraint = self.cluster().and_then(|it| it.spec.labels.parsed().gateway.constraint.as_deref());
+        node.suits_gateway(constraint)
     }
 
     pub fn gateway_nodes(&self) -> impl Iterator<Item = &Arc<Node>> {

@@ -186,6 +186,7 @@ async fn gather(cluster: impl Cluster) -> Vec<Diagnostics> {
         let labels = LabelFindings::of(&store);
         report.problems.extend(labels.invalid);
         report.advice.extend(labels.retired);
+        report.problems.extend(mesh_core::routes::no_gateway_warning(&store).map(str::to_owned));
         report.problems.extend(certificate_problems(&store));
     }
     reports

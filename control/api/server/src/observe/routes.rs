@@ -11,6 +11,7 @@ use mesh_core::object::{Node, Service};
 use mesh_core::route::{Route, Scheme};
 use mesh_core::routes::{disabled_reason, no_gateway_warning};
 use mesh_core::store::Store;
+use mesh_manager::node_clients::NodeClients;
 use mesh_rpc::clock::now;
 
 use super::explain::{healthy, lacks_certificate, node_problem};
@@ -22,11 +23,12 @@ use crate::error::ApiError;
 /// Returns the routes with their backends and certificates as a `RouteReport`.
 pub async fn list(State(api): State<ClusterApi>) -> Result<JsonResponse<RouteReport>, ApiError> {
     let store = api.cluster.manager()?.read().await?;
+    let clients = api.cluster.node_clients().unwrap_or_default();
     let nodes: Vec<&Node> = store.gateway_nodes().map(AsRef::as_ref).collect();
     let mut warnings: BTreeSet<_> = no_gateway_warning(&store).map(str::to_owned).into_iter().collect();
     let mut routes = Vec::new();
     for (service, route) in store.route_hosts().flat_map(|host| store.host_routes(host)) {
-        let mut row = summary(&store, &nodes, service, Some(route), &mut warnings);
+        let mut row = summary(&store, &clients, &nodes, service, Some(route), &mut warnings);
         (row.route, row.scheme, row.port) =
             (route.to_string(), scheme_name(route.scheme).to_owned(), route.port);
         let is_on =
@@ -45,7 +47,7 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<JsonResponse<RouteRep
     routes.sort_by(|one, other| one.route.cmp(&other.route));
     if let Some(service) = store.fallback_service() {
         for (scheme, port) in fallback_ports(service.spec.routing()) {
-            let row = summary(&store, &nodes, service, None, &mut warnings);
+            let row = summary(&store, &clients, &nodes, service, None, &mut warnings);
             routes.push(RouteSummary { route: "*".to_owned(), scheme: scheme.to_owned(), port, ..row });
         }
     }
@@ -55,26 +57,29 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<JsonResponse<RouteRep
 /// Returns the service, the backends and the status of a route, or of the fallback if `route` is `None`.
 fn summary(
     store: &Store,
+    clients: &NodeClients,
     nodes: &[&Node],
     service: &Service,
     route: Option<&Route>,
     warnings: &mut BTreeSet<String>,
 ) -> RouteSummary {
-    let backends = healthy(store, service).filter(|task| task.gateway_endpoint().is_some()).count();
+    let count =
+        |service: &Service| healthy(store, service).filter(|task| task.gateway_endpoint().is_some()).count();
+    let (backends, forwards) = (count(service), route.is_none_or(|it| it.options.redirect.is_none()));
+    let auth = route.and_then(|it| store.service_by_name(&it.options.forward_auth.as_ref()?.service));
     let status = if let Some(reason) = route.and_then(|route| disabled_reason(store, route)) {
         format!("disabled: {reason}")
     } else {
-        let problems: Vec<_> = nodes.iter().filter_map(|node| node_problem(node, route)).collect();
+        let problems: Vec<_> = nodes.iter().filter_map(|node| node_problem(clients, node, route)).collect();
         let serving = nodes.len() - problems.len();
         warnings.extend(problems);
         match route {
             _ if serving == 0 => "no gateway".to_owned(),
             Some(route) if lacks_certificate(store, route) => "no valid certificate".to_owned(),
-            _ if backends == 0 && route.is_none_or(|it| it.options.redirect.is_none()) => {
-                "no backend".to_owned()
-            }
+            _ if forwards && backends == 0 => "no backend".to_owned(),
+            _ if forwards && auth.is_some_and(|it| count(it) == 0) => "no authentication backend".to_owned(),
             _ if serving < nodes.len() => format!("on {serving} of {} nodes", nodes.len()),
-            _ => "ready".to_owned(),
+            _ => "configured".to_owned(),
         }
     };
     RouteSummary { service: service.spec.name.to_string(), backends, status, ..RouteSummary::default() }

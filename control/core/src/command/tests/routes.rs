@@ -4,6 +4,7 @@ use super::*;
 use crate::content::{ContentSpec, Data};
 use crate::id::SecretKind;
 use crate::label::Labels;
+use crate::port::Port;
 use crate::testing::VirtualCluster;
 
 /// Parses `KEY=VALUE` entries between spaces. A key lacks `mesh.`, and a leading dot stands for `route.`.
@@ -80,6 +81,10 @@ fn invalid_routes_are_refused() {
         (".basic-auth=nope", "nope"),
         (".basic-auth=plain", "line 1 is not USER:HASH"),
         (".basic-auth@a/admin=one", "no such route"),
+        ("https=a/x:1,a/x/y:1 .basic-auth@a/x=one", "inside the restricted route a/x"),
+        ("https=*.c:1,a.c:1 .basic-auth@*.c=one", "inside the restricted route *.c"),
+        ("https=a.c:1,*.c/x:1 .basic-auth@a.c=one", "inside the restricted route a.c"),
+        ("https=a:1,a/x:1 .basic-auth=two .basic-auth@a=one", "inside the restricted route a"),
         (".basicauth=one", "not a known"),
         (".clients@a=10.0.0.1/8", "without host bits"),
         (".strip-prefix=on", "no route with a path"),
@@ -136,6 +141,13 @@ fn updates_and_rollbacks_keep_authentication() {
         ("https=a:1 .basic-auth=one", "https=b:1", "b=one", "a=one"),
         ("https=a:1", "https=b:1 .basic-auth@b=one", "b=one", "a=one"),
         ("https=a:1", "https=b:1,b/x:1 .basic-auth@b/x=one", "b= b/x=one", "a= a/x=one"),
+        ("https=a:1,a/x:1", "https=a:1 .basic-auth@a=one", "a=one", "a=one a/x=one"),
+        (
+            "https=a:1,a/x:1",
+            "https=a:1,a/x:1 .basic-auth@a=one .basic-auth@a/x=off",
+            "a=one a/x=",
+            "a=one a/x=",
+        ),
         ("https=a:1 .basic-auth=one", "", "", "a=one"),
         ("https=a:1 .basic-auth@a=one", "https=a:1", "a=one", "a=one"),
         ("https=a:1 .basic-auth=one", "https=a:1 .basic-auth=two", "a=two", "a=two"),
@@ -153,6 +165,7 @@ fn updates_and_rollbacks_keep_authentication() {
         fixture.undo(id).unwrap();
         assert_eq!(fixture.passwords(id), rolled_back, "{first} -> {second}");
         assert_eq!(fixture.store.service(id).unwrap().spec_version, 1, "no task is replaced");
+        fixture.update(id, |_| {}).unwrap();
     }
 }
 
@@ -187,15 +200,57 @@ fn only_gateway_nodes_receive_passwords() {
     let web = cluster.create_service(routed("web", "https=a:80 .basic-auth=one")).unwrap();
     assert_eq!(holders(&mut cluster), 3);
     assert_refused(cluster.remove_content(users), "web");
-    cluster
-        .update_cluster(|spec| spec.labels.extend(labels("gateway.constraint=node.labels.edge==1")))
-        .unwrap();
+    let configure =
+        |cluster: &mut VirtualCluster, text| cluster.update_cluster(|spec| spec.labels.extend(labels(text)));
+    let (edge, constraint) = (NodeId::from_bits(2), "gateway.constraint=node.labels.edge==1");
+    assert_refused(configure(&mut cluster, constraint), "no node matches");
+    let mark = |cluster: &mut VirtualCluster, value: &str| {
+        cluster
+            .update_node(edge, |spec| spec.labels.extend([("edge".to_owned(), value.to_owned())]))
+            .unwrap();
+    };
+    mark(&mut cluster, "1");
+    configure(&mut cluster, constraint).unwrap();
+    mark(&mut cluster, "0");
     assert_eq!(holders(&mut cluster), 0);
-    let edge = NodeId::from_bits(2);
-    cluster.update_node(edge, |spec| spec.labels.extend([("edge".to_owned(), "1".to_owned())])).unwrap();
+    mark(&mut cluster, "1");
     assert_eq!(holders(&mut cluster), 1);
     let set = cluster.assignments(edge);
     assert!(set.route_secret("one").is_some() && set.without_contents().route_secret("one").is_none());
     cluster.remove_service(web).unwrap();
     assert_eq!(holders(&mut cluster), 0);
+}
+
+#[test]
+fn gateway_cannot_move_to_occupied_port() {
+    let mut cluster = VirtualCluster::new(2, 1);
+    cluster.create_service(routed("web", "http=a:80")).unwrap();
+    cluster.describe(NodeId::from_bits(2), |it| it.listening = vec![(Port::new(22).unwrap(), Protocol::Tcp)]);
+    cluster.run_for(Duration::from_secs(10));
+    let mut configure = |text| cluster.update_cluster(|spec| spec.labels.extend(labels(text)));
+    assert_refused(configure("gateway.http-port=22"), "uses port 22");
+    configure("gateway.http-port=22 gateway.constraint=node.role==manager").unwrap();
+}
+
+#[test]
+fn rollback_keeps_rotated_certificate() {
+    for (hosts, expected) in [("a:1,b:1", ["two", "two"]), ("a:1", ["two", "one"])] {
+        let mut fixture = Fixture::with_passwords();
+        let id = fixture.service(routed("web", "https=a:1,b:1 .certificate=one")).unwrap();
+        fixture.relabel(id, &format!("https={hosts} .certificate=two")).unwrap();
+        fixture.undo(id).unwrap();
+        let routes = &fixture.store.service(id).unwrap().spec.labels.parsed().routes;
+        assert_eq!(routes.certificates.values().collect::<Vec<_>>(), expected);
+    }
+}
+
+#[test]
+fn new_port_and_route_inside_other_service_cause_warnings() {
+    let mut fixture = Fixture::with_passwords();
+    fixture.service(routed("admin", "https=a/x:1 .basic-auth=one")).unwrap();
+    let id = fixture.service(routed("web", "https=a:1")).unwrap();
+    let before = fixture.store.clone();
+    fixture.relabel(id, "https=a:2,a/x/y:1").unwrap();
+    let all = crate::routes::warnings(&before, &fixture.store, fixture.store.service(id).unwrap()).concat();
+    assert!(all.contains("uses port 2 at once") && all.contains("route a/x of service admin"), "{all}");
 }

@@ -16,6 +16,7 @@ use mesh_core::routes::{disabled_reason, no_gateway_warning};
 use mesh_core::store::Store;
 use mesh_dataplane::desired::gateway_endpoint;
 use mesh_dataplane::policy::Counterpart;
+use mesh_manager::node_clients::NodeClients;
 use mesh_policy::Label;
 use mesh_rpc::clock::now;
 use tokio::sync::Semaphore;
@@ -29,9 +30,12 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 static LOOKUPS: Semaphore = Semaphore::const_new(8);
 
 /// Returns why the gateway of `node` is not known to serve `route`, or the fallback if `route` is `None`.
-pub fn node_problem(node: &Node, route: Option<&Route>) -> Option<String> {
+pub fn node_problem(clients: &NodeClients, node: &Node, route: Option<&Route>) -> Option<String> {
     let problem = match &node.description.engine_labels.parsed().gateway {
         _ if node.status.state.is_down_or_left() => "the node is down".to_owned(),
+        _ if !clients.is_connected(node.id) => {
+            "its meshd is not connected, so its routes may be stale".to_owned()
+        }
         None => "the gateway has not reported its state yet".to_owned(),
         Some(GatewayStatus::Failed(reason)) => reason.clone(),
         Some(GatewayStatus::Serving { problems }) => {
@@ -96,6 +100,17 @@ impl Explainer<'_> {
             self.pass("route", format!("the gateway redirects the request to {target}"));
             return Ok(());
         }
+        if let Some(auth) = route.and_then(|it| it.options.forward_auth.as_ref())
+            && let Some(service) = store.service_by_name(&auth.service)
+        {
+            self.check_backends(gateway, service, auth.port).await?;
+        }
+        self.check_backends(gateway, service, port).await
+    }
+
+    /// Checks that the gateway on the node `gateway` reaches a listener on `port` of the tasks of `service`.
+    async fn check_backends(&mut self, gateway: NodeId, service: &Service, port: u16) -> Result<(), Stop> {
+        let store = self.store;
         let Some(address) = store.gateway_network().and_then(|it| it.gateways.get(&gateway)) else {
             return Err(obstacle("gateway", "the gateway has no address yet".to_owned(), "meshctl doctor"));
         };
@@ -143,10 +158,11 @@ impl Explainer<'_> {
     /// Returns a node whose gateway serves the route. Fails if there is none.
     fn check_gateways(&mut self, route: Option<&Route>, uri: &Uri, is_tls: bool) -> Result<NodeId, Stop> {
         let store = self.store;
+        let clients = self.api.cluster.node_clients().ok_or(ApiError::NotManager)?;
         let mut serving: Vec<_> =
-            store.gateway_nodes().filter(|node| node_problem(node, route).is_none()).collect();
+            store.gateway_nodes().filter(|node| node_problem(&clients, node, route).is_none()).collect();
         serving.sort_by_key(|node| &node.description.hostname);
-        let problems = store.gateway_nodes().filter_map(|node| node_problem(node, route));
+        let problems = store.gateway_nodes().filter_map(|node| node_problem(&clients, node, route));
         let problems =
             problems.chain(no_gateway_warning(store).map(str::to_owned)).collect::<Vec<_>>().join("; ");
         let Some(first) = serving.first() else {

@@ -34,7 +34,7 @@ fn automatic_rollback_keeps_policy_and_warns() {
     until_state(&mut cluster, service, UpdateState::RollbackCompleted);
     assert_eq!(images(&cluster, service), all(GOOD, 2));
     assert_eq!(object(&cluster, service).spec.labels[ALLOW], "/shop_*");
-    assert!(update(&cluster, service).message.contains("the network policy was kept"));
+    assert!(update(&cluster, service).message.contains("network policy or route options were kept"));
 }
 
 #[test]
