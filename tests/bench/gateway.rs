@@ -127,7 +127,7 @@ fn start_proxies(lab: &Lab, folder: &Path) -> Result<Vec<Proxy>, BenchError> {
         command.current_dir(folder).env("HOME", folder).stdout(Stdio::null()).stderr(Stdio::null());
         match netns.run(|| command.spawn())? {
             Ok(child) => {
-                proxies.push(Proxy { name, netns, port, pid: child.id().cast_signed(), child: Some(child) })
+                proxies.push(Proxy { name, netns, port, pid: child.id().cast_signed(), child: Some(child) });
             }
             Err(error) => println!("skipping {name}: {error}"),
         }

@@ -55,7 +55,8 @@ fn chromium_loads_application_and_uses_websocket() {
 #[ignore = "needs testssl.sh; run `make test-gateway`"]
 fn testssl_finds_no_weakness() {
     let (lab, directory) = (Lab::up("gwssl", 1), tempfile::tempdir().unwrap());
-    lab.must(&format!("service create -q --name web --label mesh.https={HOST}:80 mesh/whoami:1"));
+    // testssl.sh objects to an application without any security header.
+    lab.must(&format!("service create -q -p {HOST}:80/https --label mesh.route.hsts=on mesh/whoami:1"));
     wait_served(&lab, [1], URL);
     lab.shell(directory.path(), "meshctl certificate ca >ca.pem").ok();
     let scan = format!("testssl --warnings off --nodns none --ip 192.0.2.11 --jsonfile report {HOST}");

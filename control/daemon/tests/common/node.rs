@@ -183,6 +183,7 @@ impl Node {
         let managers = KnownManagers::new(membership.managers.clone());
         let api = RemoteApi::default();
         let context = NodeContext {
+            acme_dns_hook: None,
             run_dir: "/nonexistent".into(),
             state: state.clone(),
             membership_file: membership_file.clone(),

@@ -167,7 +167,7 @@ impl InFlight {
         let relay = async {
             if let Ok((client, backend)) = tokio::try_join!(client, backend) {
                 let client = InspectReader::new(TokioIo::new(client), |data| {
-                    self.permit.connection.caller().release(data.len())
+                    self.permit.connection.caller().release(data.len());
                 });
                 tunnel(client, TokioIo::new(backend), record).await;
             }

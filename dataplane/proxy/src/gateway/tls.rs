@@ -19,6 +19,7 @@ pub fn config(routes: Arc<ArcSwap<Routes>>) -> Result<Arc<ServerConfig>, rustls:
         .with_safe_default_protocol_versions()?;
     let mut config = builder.with_no_client_auth().with_cert_resolver(Arc::new(Resolver(routes)));
     config.alpn_protocols = ["h2", "http/1.1", "http/1.0"].map(Vec::from).into();
+    config.ignore_client_order = true;
     config.ticketer = Ticketer::new()?;
     Ok(config.into())
 }
