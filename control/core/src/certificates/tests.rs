@@ -18,7 +18,7 @@ struct Site {
 }
 
 impl Site {
-    fn new(host: &str, issuer: Issuer) -> (Self, ServiceId) {
+    fn new(host: &str, origin: Issuer) -> (Self, ServiceId) {
         let mut site = Self { cluster: VirtualCluster::new(2, 1), host: host.parse().unwrap() };
         site.set(ACME_EMAIL, "ops@shop.com").unwrap();
         let service = site.deploy();
@@ -28,7 +28,7 @@ impl Site {
         let issued = Issued {
             chain: "chain".into(),
             key: SecretString::new("key"),
-            issuer,
+            issuer: origin,
             not_before,
             not_after,
             renew_at,

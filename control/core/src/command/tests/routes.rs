@@ -193,7 +193,7 @@ fn only_gateway_nodes_receive_passwords() {
     let holders = |cluster: &mut VirtualCluster| {
         cluster.run_for(Duration::from_secs(1));
         cluster.check_assignments();
-        cluster.store.nodes().filter(|node| !cluster.assignments(node.id).secrets.is_empty()).count()
+        cluster.store.nodes().filter(|node| !cluster.agent(node.id).set().secrets.is_empty()).count()
     };
     let users = cluster.create_content::<SecretKind>(secret("one")).unwrap();
     assert_eq!(holders(&mut cluster), 0);
@@ -215,7 +215,7 @@ fn only_gateway_nodes_receive_passwords() {
     assert_eq!(holders(&mut cluster), 0);
     mark(&mut cluster, "1");
     assert_eq!(holders(&mut cluster), 1);
-    let set = cluster.assignments(edge);
+    let set = cluster.agent(edge).set();
     assert!(set.route_secret("one").is_some() && set.without_contents().route_secret("one").is_none());
     cluster.remove_service(web).unwrap();
     assert_eq!(holders(&mut cluster), 0);
