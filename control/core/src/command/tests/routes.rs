@@ -193,7 +193,7 @@ fn only_gateway_nodes_receive_passwords() {
     let holders = |cluster: &mut VirtualCluster| {
         cluster.run_for(Duration::from_secs(1));
         cluster.check_assignments();
-        cluster.store.nodes().filter(|node| !cluster.agent(node.id).set().secrets.is_empty()).count()
+        (1..=3).filter(|node| !cluster.agent(NodeId::from_bits(*node)).set().secrets.is_empty()).count()
     };
     let users = cluster.create_content::<SecretKind>(secret("one")).unwrap();
     assert_eq!(holders(&mut cluster), 0);
