@@ -64,7 +64,7 @@ impl Site {
     fn fail(&mut self, cause: Cause, retry_after: Duration, now: Timestamp) {
         let source = Source::of(&self.cluster.store, &self.host).unwrap();
         self.edit(|it| {
-            it.record_failure(&source, FailedAttempt { retry_after, ..FailedAttempt::new(cause, "no") }, now)
+            it.record_failure(&source, FailedAttempt { retry_after, ..FailedAttempt::new(cause, "no") }, now);
         });
     }
 
@@ -99,7 +99,7 @@ fn keys_reach_only_gateway_nodes() {
             url: String::new(),
             key: SecretString::default(),
             challenge,
-        })
+        });
     });
     for (role, expected) in [("manager", [(1, 1), (0, 0)]), ("worker", [(0, 0), (1, 1)])] {
         site.set(GATEWAY_CONSTRAINT, &format!("node.role=={role}")).unwrap();
