@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 const REAL_COMMANDS: [&str; 8] = ["bash", "ln", "mkdir", "mktemp", "mv", "rm", "sed", "touch"];
 const TEST_TOOLS: &str = "ip nft curl runc docker-registry ethtool dig kdig busybox buildah netavark umoci musl-gcc \
-     nginx python3 ps ssh sqlite3 sshd dockerd";
+     nginx python3 ps ssh sqlite3 sshd dockerd htpasswd pebble";
 const BPF_CORE: &str = "libstd-rust-web-dev-bpf";
 
 struct Machine {

@@ -52,7 +52,7 @@ pub fn check_own_certificates(store: &Store, transaction: &Transaction) -> Resul
                 && let Err(error) = mesh_identity::https::import(secret, host, transaction.at)
             {
                 let reason = format!("secret {name}: {error}; it must hold the host's chain and key");
-                return Err(ApiError::field("mesh.route.certificate", reason));
+                return Err(ApiError::field(mesh_core::label::CERTIFICATE, reason));
             }
         }
     }

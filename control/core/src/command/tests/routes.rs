@@ -160,7 +160,8 @@ fn updates_and_rollbacks_keep_authentication() {
     ] {
         let mut fixture = Fixture::with_passwords();
         let id = fixture.service(routed("web", first)).unwrap();
-        fixture.relabel(id, second).unwrap();
+        // An update that only omits a kept label changes nothing, and so leaves nothing to roll back.
+        fixture.relabel(id, &format!("{second} drain=5s")).unwrap();
         assert_eq!(fixture.passwords(id), updated, "{first} -> {second}");
         fixture.undo(id).unwrap();
         assert_eq!(fixture.passwords(id), rolled_back, "{first} -> {second}");
