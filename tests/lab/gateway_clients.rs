@@ -56,7 +56,8 @@ fn chromium_loads_application_and_uses_websocket() {
 fn testssl_finds_no_weakness() {
     let (lab, directory) = (Lab::up("gwssl", 1), tempfile::tempdir().unwrap());
     // testssl.sh objects to an application without any security header.
-    lab.must(&format!("service create -q -p {HOST}:80/https --label mesh.route.hsts=on mesh/whoami:1"));
+    let headers = "mesh.route.response-headers=X-Content-Type-Options:nosniff";
+    lab.must(&format!("service create -q -p {HOST}:80/https --label {headers} mesh/whoami:1"));
     wait_served(&lab, [1], URL);
     lab.shell(directory.path(), "meshctl certificate ca >ca.pem").ok();
     let scan = format!("testssl --warnings off --nodns none --ip 192.0.2.11 --jsonfile report {HOST}");
