@@ -1,7 +1,7 @@
 //! HTTP routes: their types, and the rules that select a route for a request. The crate does no I/O.
 //!
 //! `mesh-labels` parses a service's labels into a [`Routing`], the leader sends it to the nodes, and the gateway
-//! (`mesh-proxy`) serves it. The gateway and `meshctl explain` both decide with [`select`] and [`Route::admits`].
+//! (`mesh-proxy`) serves it. The gateway and `meshctl explain` both decide with [`select()`] and [`Route::admits`].
 
 mod host;
 mod path;
