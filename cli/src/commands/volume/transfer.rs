@@ -1,5 +1,6 @@
 //! The `meshctl volume move`, `backup` and `restore` commands.
 
+use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -139,12 +140,11 @@ pub async fn backup(args: &BackupArgs, client: &Client, output: &mut Output) -> 
     );
     let mut counter = ByteCounter::new("Saved");
     if to_stdout {
-        let saved = client
-            .http()
-            .download(&path, |bytes| output.bytes(bytes).map(|()| counter.add(bytes.len())))
-            .await;
+        let mut pipe = BackupPipe { output, tail: Vec::new() };
+        let saved =
+            client.http().download(&path, |bytes| pipe.write(bytes).map(|()| counter.add(bytes.len()))).await;
         // With `CliError::Output`, a broken pipe would print no message.
-        return saved.map_err(|error| match error {
+        return saved.and_then(|()| Ok(pipe.finish()?)).map_err(|error| match error {
             CliError::Output(error) => CliError::Failed(format!("cannot write the backup: {error}")),
             other => other,
         });
@@ -154,6 +154,30 @@ pub async fn backup(args: &BackupArgs, client: &Client, output: &mut Output) -> 
     drop(counter);
     file.finish()?;
     Ok(output.line(&format!("Saved volume {} to {}.", args.volume, args.file.display()))?)
+}
+
+/// A writer of a backup to standard output. The digest follows tar's end marker, so tar may exit without reading it.
+struct BackupPipe<'a> {
+    output: &'a mut Output,
+    /// The last bytes, which may be the digest and are not written yet.
+    tail: Vec<u8>,
+}
+
+impl BackupPipe<'_> {
+    /// Size of the digest's block, in bytes.
+    const DIGEST: usize = 512;
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.tail.extend_from_slice(bytes);
+        self.output.bytes(self.tail.drain(..self.tail.len().saturating_sub(Self::DIGEST)).as_slice())
+    }
+
+    fn finish(self) -> io::Result<()> {
+        match self.output.bytes(&self.tail) {
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+            written => written,
+        }
+    }
 }
 
 /// Uploads a tar archive that replaces the contents of a volume.
@@ -195,4 +219,22 @@ pub async fn restore(args: &RestoreArgs, client: &Client, output: &mut Output) -
         }
     }
     Ok(output.line(&format!("Restored volume {} on {node}.", args.volume))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reader_of_backup_may_skip_only_the_digest() {
+        for (unread, succeeds) in [(512, true), (513, false)] {
+            let (reader, writer) = std::os::unix::net::UnixStream::pair().unwrap();
+            let mut output = Output::to(writer, io::sink());
+            let mut pipe = BackupPipe { output: &mut output, tail: Vec::new() };
+            pipe.write(&[0; 1024]).unwrap();
+            reader.shutdown(std::net::Shutdown::Read).unwrap();
+            let rest = vec![0; unread - pipe.tail.len()];
+            assert_eq!(pipe.write(&rest).and_then(|()| pipe.finish()).is_ok(), succeeds);
+        }
+    }
 }
