@@ -27,7 +27,7 @@ use crate::balancing::{Balancing, Canary};
 use crate::content::{ContentView, Data};
 use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
 use crate::label::DEFAULT_WEIGHT;
-use crate::object::{CertificateView, EndpointId, GATEWAY_NETWORK, Task, Vni};
+use crate::object::{CertificateView, EndpointId, Task, Vni};
 use crate::port::{Port, Protocol, PublishMode};
 use crate::spec::Role;
 
@@ -235,7 +235,7 @@ pub struct NetworkView {
     /// Whether traffic between nodes is encrypted.
     #[n(7)]
     pub encrypted: bool,
-    /// The address of each node's HTTP gateway. Only the [`GATEWAY_NETWORK`] has entries.
+    /// The address of each node's HTTP gateway. Only the [`crate::object::GATEWAY_NETWORK`] has entries.
     #[cbor(n(8), tag(60003), skip_if = "mesh_encoding::is_default")]
     #[serde(skip)]
     pub gateways: BTreeMap<NodeId, IpAddr>,
@@ -459,11 +459,6 @@ impl AssignmentSet {
     /// Returns a secret for basic authentication. Assignments that were read from disk contain no secrets.
     pub fn route_secret(&self, name: &str) -> Option<&Data> {
         Some(&self.secrets.get(self.gateway.as_ref()?.secrets.get(name)?)?.data)
-    }
-
-    /// Returns the [`GATEWAY_NETWORK`], or `None` if the cluster has never had a route.
-    pub fn gateway_network(&self) -> Option<NetworkId> {
-        self.networks.contains_key(&GATEWAY_NETWORK).then_some(GATEWAY_NETWORK)
     }
 
     /// Returns whether a canary analysis has taken this version of `service` out of the traffic.

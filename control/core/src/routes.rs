@@ -95,7 +95,7 @@ fn check_secrets(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
         let text = str::from_utf8(secret.data.expose()).ok().filter(|_| !secret.is_template);
         let text =
             text.ok_or_else(|| unusable("a route needs UTF-8 text that is not a template".to_owned()))?;
-        if routes.password_secrets().any(|it| it == name) {
+        if routes.routing.password_secrets().any(|it| it == name) {
             text.parse::<Users>().map_err(|error| unusable(error.to_string()))?;
         }
     }
@@ -111,7 +111,7 @@ fn covering<'a>(
     let wildcard = host.wildcard();
     let of_host = routes.into_iter().filter(|it| it.host == *host || Some(&it.host) == wildcard.as_ref());
     let matching = of_host.filter(|it| it.path.strip(path.as_str()).is_some());
-    matching.max_by_key(|it| (it.path.as_str().len(), !it.host.is_wildcard()))
+    matching.max_by_key(|it| it.precedence())
 }
 
 fn check_redirect(store: &Store, spec: &ServiceSpec, route: &Route) -> Result<(), Refusal> {

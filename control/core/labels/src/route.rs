@@ -68,14 +68,9 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// Returns the names of the secrets for basic authentication. A name can appear twice.
-    pub fn password_secrets(&self) -> impl Iterator<Item = &String> {
-        self.routing.routes.iter().filter_map(|route| route.options.basic_auth.as_ref())
-    }
-
     /// Returns the names of all secrets that the routes need. A name can appear twice.
     pub fn secrets(&self) -> impl Iterator<Item = &String> {
-        self.password_secrets().chain(self.certificates.values())
+        self.routing.password_secrets().chain(self.certificates.values())
     }
 }
 

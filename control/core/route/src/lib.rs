@@ -44,6 +44,11 @@ impl Routing {
         self.routes.is_empty() && self.fallback.is_none()
     }
 
+    /// Returns the names of the secrets for basic authentication. A name can appear twice.
+    pub fn password_secrets(&self) -> impl Iterator<Item = &String> {
+        self.routes.iter().filter_map(|route| route.options.basic_auth.as_ref())
+    }
+
     /// Returns the TCP ports of the service's tasks that the gateway may connect to. A port can appear twice.
     pub fn ports(&self) -> impl Iterator<Item = u16> {
         let fallback = self.fallback.iter().flat_map(|it| [it.http, it.https]).flatten();
@@ -85,6 +90,11 @@ pub struct Route {
 }
 
 impl Route {
+    /// Returns the rank among the routes that match a request. The longest path wins, and then the exact host.
+    pub fn precedence(&self) -> (usize, bool) {
+        (self.path.as_str().len(), !self.host.is_wildcard())
+    }
+
     /// Returns whether `client` may use this route. `policy` is the service's `mesh.clients`.
     pub fn admits(&self, client: IpAddr, policy: Option<&RuleList>) -> bool {
         let is_listed = |subnets: &Vec<IpNet>| subnets.iter().any(|it| it.contains(&client.to_canonical()));

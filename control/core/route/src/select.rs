@@ -12,18 +12,18 @@ pub fn select<'a, T>(
     describe: impl Fn(&'a T) -> (&'a str, &'a Route),
 ) -> Result<Option<&'a T>, AmbiguousPath> {
     let path = path.as_str();
-    let length = |route: &Route| route.path.as_str().len();
-    let rank = |route: &Route| (length(route), !route.host.is_wildcard());
     let matching = candidates.clone().filter_map(|it| Some((it, describe(it).1.path.strip(path)?)));
-    let Some((best, rest)) = matching.max_by_key(|(it, _)| rank(describe(it).1)) else { return Ok(None) };
+    let Some((best, rest)) = matching.max_by_key(|(it, _)| describe(it).1.precedence()) else {
+        return Ok(None);
+    };
     let (service, route) = describe(best);
     let is_bypassed = |(other_service, other): (&str, &Route)| {
-        let is_longer = || rank(other) >= rank(route) && other.path.may_match(path);
+        let is_longer = || other.precedence() >= route.precedence() && other.path.may_match(path);
         let is_uncovered = || {
             route.options.strip_prefix
                 && !other.options.strip_prefix
                 && (service, route.port) == (other_service, other.port)
-                && length(other) > 0
+                && !other.path.as_str().is_empty()
                 && other.path.may_match(rest)
         };
         has_other_rules(other, route) && (is_longer() || is_uncovered())

@@ -130,7 +130,7 @@ pub(crate) fn keep_in_rollback(current: &ServiceSpec, restored: &mut ServiceSpec
     let previous = restored.clone();
     restrictions(current).for_each(|(key, value)| copy(current, restored, key, value));
     let mut outer_first: Vec<_> = current.routing().routes.iter().collect();
-    outer_first.sort_by_key(|it| (it.path.as_str().len(), !it.host.is_wildcard()));
+    outer_first.sort_by_key(|it| it.precedence());
     for route in &previous.routing().routes {
         restrict(current, &previous, restored, route);
     }

@@ -48,7 +48,7 @@ impl RouteIndex {
             for route in &spec.routing().routes {
                 mark_user(&mut self.hosts, &route.host, *id, is_added);
             }
-            for name in spec.labels.parsed().routes.password_secrets() {
+            for name in spec.routing().password_secrets() {
                 mark_user(&mut self.passwords, name, *id, is_added);
             }
         }

@@ -151,7 +151,7 @@ impl Keys {
     pub fn complete(&self, table: &Table) -> Table {
         let mut complete = Table { certificates: self.certificates.clone(), ..table.clone() };
         for (name, service) in &table.services {
-            let wanted = service.routing.routes.iter().filter_map(|route| route.options.basic_auth.as_ref());
+            let wanted = service.routing.password_secrets();
             for (key, secret) in wanted.filter_map(|key| self.secrets.get_key_value(key)) {
                 complete.services[name].secrets.insert(key.clone(), secret.clone());
             }

@@ -106,7 +106,7 @@ impl Meter {
                 },
                 counts,
             );
-            size += mesh_encoding::encode(&entry).len();
+            size += mesh_encoding::encoded_len(&entry);
             report.push(entry);
         }
         report

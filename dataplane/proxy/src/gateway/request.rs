@@ -122,7 +122,7 @@ impl<'a> Exchange<'a> {
             response.headers_mut().remove(hyper::header::STRICT_TRANSPORT_SECURITY);
         }
         if entry.route.options.compress {
-            response = Box::pin(response::compress(self.head.clone(), response)).await;
+            response = Box::pin(response::compress(&self.head, response)).await;
         }
         Ok(response)
     }

@@ -114,7 +114,7 @@ pub fn boxed(
 }
 
 /// Compresses a textual response if the client accepts gzip.
-pub async fn compress(request: Parts, response: Response) -> Response {
+pub async fn compress(request: &Parts, response: Response) -> Response {
     let kind = response.headers().get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
     let kind = kind.split(';').next().unwrap_or_default().trim();
     let is_text = (kind.starts_with("text/") && kind != "text/event-stream")
@@ -134,7 +134,7 @@ pub async fn compress(request: Parts, response: Response) -> Response {
         std::future::ready(Ok::<_, Infallible>(original.take().unwrap_or_default()))
     });
     let layer = Compression::new(source).compress_when(SizeAbove::new(COMPRESSED_MIN));
-    let Ok(mut response) = layer.oneshot(Request::from_parts(request, ())).await;
+    let Ok(mut response) = layer.oneshot(Request::from_parts(request.clone(), ())).await;
     if !response.headers().contains_key(CONTENT_ENCODING) {
         return response.map(boxed);
     }

@@ -48,7 +48,6 @@ fn bind_port(port: u16) -> io::Result<Socket> {
 /// Starts listening. Accepted connections inherit the options, which the confined process could not set.
 pub(super) fn listen(socket: &Socket) -> io::Result<()> {
     socket.set_nonblocking(true)?;
-    socket.set_tcp_nodelay(true)?;
     socket.set_tcp_keepalive(&KEEPALIVE)?;
     socket.listen(BACKLOG)
 }

@@ -41,7 +41,7 @@ impl Client {
     pub fn new(acme: &Acme) -> Result<Self, Error> {
         // instant-acme panics if the URL is invalid.
         acme.directory.parse::<hyper::Uri>()?;
-        let _already_installed = rustls::crypto::ring::default_provider().install_default();
+        mesh_identity::tls::install_crypto_provider();
         let mut builder = reqwest::Client::builder().https_only(true).timeout(REQUEST_TIMEOUT);
         if let Some(root) = &acme.root {
             builder = builder

@@ -73,7 +73,7 @@ impl GatewayRenderer {
         let present = changed.iter().filter_map(|id| set.services.get_key_value(id));
         for (id, view) in present.filter(|(_, view)| !view.routing.is_empty()) {
             self.names.insert(*id, view.name.clone());
-            self.protected.extend(secret_names(view).next().map(|_| *id));
+            self.protected.extend(view.routing.password_secrets().next().map(|_| *id));
             let tasks =
                 endpoints.get(id).into_iter().flatten().filter_map(|id| set.endpoints.get(id)).collect();
             table.services.insert(view.name.clone(), service(set, view, backends(set, facts, view, tasks)));
@@ -113,23 +113,14 @@ fn node_addresses(set: &AssignmentSet) -> Vec<IpAddr> {
     set.peers.values().filter(|peer| !peer.is_unproven).map(|peer| peer.address).chain(claimed).collect()
 }
 
-fn secret_names(view: &ServiceView) -> impl Iterator<Item = &String> {
-    view.routing.routes.iter().filter_map(|route| route.options.basic_auth.as_ref())
-}
-
 fn service(set: &AssignmentSet, view: &ServiceView, backends: Vec<Backend>) -> Service {
     let secret = |name: &String| {
         Some((name.clone(), Secret(String::from_utf8_lossy(set.route_secret(name)?.expose()).into_owned())))
     };
     Service {
         routing: Routing::clone(&view.routing),
-        clients: view
-            .clients
-            .iter()
-            .flat_map(|it| &it.lists)
-            .find(|list| list.label == Label::Clients)
-            .cloned(),
-        secrets: secret_names(view).filter_map(secret).collect(),
+        clients: view.clients.as_ref().and_then(|it| it.list(Label::Clients)).cloned(),
+        secrets: view.routing.password_secrets().filter_map(secret).collect(),
         backends,
         affinity: view.balancing.affinity,
         // A canary that fails quickly has few requests in flight, and would get more than its share.
