@@ -219,6 +219,11 @@ pub fn warnings(before: &Store, after: &Store, service: &Service) -> Vec<String>
     let mut all: Vec<_> =
         idle_options(spec).map(|(key, need)| format!("label {key} applies to no {need}")).collect();
     all.extend(no_gateway_warning(after).filter(|_| spec.uses_gateway()).map(str::to_owned));
+    all.extend(
+        exposures(spec).filter(|it| old.is_none_or(|old| exposures(&old.spec).all(|known| known != *it))),
+    );
+    let has_new_restriction = access::restrictions(spec)
+        .any(|(key, _)| old.is_none_or(|old| old.spec.labels.get(key).is_none_or(|it| it == OFF)));
     for route in &spec.routing().routes {
         all.extend(
             disabled_reason(after, route).map(|reason| format!("route {route} is disabled: {reason}")),
@@ -229,7 +234,7 @@ pub fn warnings(before: &Store, after: &Store, service: &Service) -> Vec<String>
                 route.port
             ));
         }
-        if old.is_none_or(|old| old.spec.route_like(route).is_none()) {
+        if has_new_restriction || old.is_none_or(|old| old.spec.route_like(route).is_none()) {
             all.extend(access::nested_in_other(after, spec, route));
             all.extend(access::bypass(spec, spec, route).or_else(|| access::bypass(&old?.spec, spec, route)));
         }
@@ -260,6 +265,30 @@ pub fn warnings(before: &Store, after: &Store, service: &Service) -> Vec<String>
         }));
     }
     all.iter().map(|text| format!("warning: {text}")).chain(key_notice(before, after, spec)).collect()
+}
+
+/// Describes the settings of `spec` that reveal or hide more than a user would expect.
+fn exposures(spec: &ServiceSpec) -> impl Iterator<Item = String> {
+    let is_credential = |(name, value): &&(String, String)| {
+        !value.is_empty()
+            && ["authorization", "cookie", "key", "password", "secret", "token"]
+                .iter()
+                .any(|it| name.contains(it))
+    };
+    let header = spec.routing().routes.iter().flat_map(|it| &it.options.request_headers).find(is_credential);
+    let header = header.map(|(name, _)| format!("viewers and all nodes can read the value of the header {name}; do not put a credential in a label"));
+    let fallback = spec.routing().fallback.map(|_| "the fallback gets all connections from private addresses, so a rule in it that admits those admits everyone; \
+         make it read the client's address from X-Forwarded-For and the PROXY protocol".to_owned());
+    let is_audited =
+        spec.uses_gateway() && spec.labels.parsed().audit && spec.labels.contains_key(label::CLIENTS);
+    let audit = is_audited.then(|| {
+        format!(
+            "audit mode does not count the gateway's requests that {} would deny; use {} to see the clients",
+            label::CLIENTS,
+            label::ACCESS_LOG
+        )
+    });
+    [header, fallback, audit].into_iter().flatten()
 }
 
 /// Names the nodes that receive private keys, if `spec` has the cluster's first HTTPS route.

@@ -86,16 +86,22 @@ pub(super) fn check_nested(spec: &ServiceSpec) -> Result<(), Refusal> {
     Err(invalid(&key, reason))
 }
 
-/// Describes a restricted route of another service from which `route` of `spec` takes requests.
+/// Describes a missing restriction where `route` of `spec` lies inside a route of another service, or around one.
 pub(super) fn nested_in_other(store: &Store, spec: &ServiceSpec, route: &Route) -> Option<String> {
-    let mut others =
-        store.candidate_routes(&route.host).map(|(it, _)| &it.spec).filter(|it| it.name != spec.name);
-    others.find_map(|owner| {
+    let describe = |owner: &ServiceSpec, spec, route: &Route| {
         let (key, _, outer) = gap(owner, spec, route)?;
         Some(format!(
             "route {route} lies inside the restricted route {outer} of service {}, but lacks {key}",
             owner.name
         ))
+    };
+    let covered = route.host.is_wildcard().then(|| store.route_hosts()).into_iter().flatten();
+    let covered =
+        covered.filter(|it| it.wildcard().as_ref() == Some(&route.host)).flat_map(|it| store.host_routes(it));
+    let mut others =
+        store.candidate_routes(&route.host).chain(covered).filter(|(it, _)| it.spec.name != spec.name);
+    others.find_map(|(other, its)| {
+        describe(&other.spec, spec, route).or_else(|| describe(spec, &other.spec, its))
     })
 }
 

@@ -255,3 +255,25 @@ fn new_port_and_route_inside_other_service_cause_warnings() {
     let all = crate::routes::warnings(&before, &fixture.store, fixture.store.service(id).unwrap()).concat();
     assert!(all.contains("uses port 2 at once") && all.contains("route a/x of service admin"), "{all}");
 }
+
+#[test]
+fn exposure_causes_warning_when_it_begins() {
+    for (first, added, expected) in [
+        ("https=a.b:1", ".basic-auth=one", "route a.b/x lies inside"),
+        ("https=*.b:1", ".basic-auth=one", "route a.b/x lies inside"),
+        ("https=c:1,d:1", ".basic-auth@c=one", "route d reaches the same paths"),
+        ("https=c:1", "fallback=https:2", "admits everyone"),
+        ("https=c:1", ".request-headers=X-Api-Key:hunter2", "can read the value"),
+        ("https=c:1 clients=192.0.2.1", "policy=audit", "does not count"),
+    ] {
+        let mut fixture = Fixture::with_passwords();
+        fixture.service(routed("inner", "https=a.b/x:1")).unwrap();
+        let id = fixture.service(routed("web", first)).unwrap();
+        let before = fixture.store.clone();
+        fixture.relabel(id, &format!("{first} {added}")).unwrap();
+        let since =
+            |old| crate::routes::warnings(old, &fixture.store, fixture.store.service(id).unwrap()).concat();
+        assert!(since(&before).contains(expected) && !since(&before).contains("hunter2"), "{first} {added}");
+        assert_eq!(since(&fixture.store), "");
+    }
+}
