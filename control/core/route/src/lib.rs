@@ -5,6 +5,7 @@
 
 mod host;
 mod path;
+mod requests;
 mod select;
 mod users;
 
@@ -17,6 +18,7 @@ use minicbor::{Decode, Encode};
 
 pub use host::Host;
 pub use path::{AmbiguousPath, Prefix, RequestPath};
+pub use requests::{AppProtocol, RequestOptions};
 pub use select::select;
 pub use users::{Users, UsersError};
 

@@ -1,8 +1,12 @@
 //! Traffic counters and latency histograms for the edges of the service map.
 
+use std::collections::BTreeMap;
+
 use mesh_abi::edge::{Counter, EdgeCounters, OCTAVES, STEPS, bucket_start, latency_bucket};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
+
+use crate::GrpcStatus;
 
 /// Defines [`Counts`] with one field for each listed [`Counter`].
 macro_rules! counts {
@@ -29,6 +33,15 @@ macro_rules! counts {
             /// Number of open connections whose request has had no response for [`crate::WAITING_AFTER`].
             #[n(3)]
             pub waiting: u64,
+            /// Number of gRPC calls by status. Each call is also in `responses`, as its [`GrpcStatus::http`].
+            #[n(17)]
+            pub grpc: BTreeMap<GrpcStatus, u64>,
+            /// Number of further attempts that a proxy has made after the counted attempts failed.
+            #[n(18)]
+            pub retries: u64,
+            /// Number of times that a proxy has ejected a task.
+            #[n(19)]
+            pub ejections: u64,
         }
 
         impl Counts {
@@ -52,6 +65,11 @@ macro_rules! counts {
                     $($field: self.$field.saturating_sub(old.$field),)*
                     responses: std::array::from_fn(|class| self.responses[class].saturating_sub(old.responses[class])),
                     latency: self.latency.since(&old.latency),
+                    grpc: self.grpc.iter().map(|(status, count)| {
+                        (*status, count.saturating_sub(*old.grpc.get(status).unwrap_or(&0)))
+                    }).collect(),
+                    retries: self.retries.saturating_sub(old.retries),
+                    ejections: self.ejections.saturating_sub(old.ejections),
                     ..*self
                 }
             }
@@ -63,6 +81,12 @@ macro_rules! counts {
                     *own = own.saturating_add(other);
                 }
                 self.latency.add(&other.latency);
+                for (status, count) in &other.grpc {
+                    let own = self.grpc.entry(status.defined()).or_default();
+                    *own = own.saturating_add(*count);
+                }
+                self.retries = sum([self.retries, other.retries]);
+                self.ejections = sum([self.ejections, other.ejections]);
                 (self.open, self.waiting) = (sum([self.open, other.open]), sum([self.waiting, other.waiting]));
             }
         }

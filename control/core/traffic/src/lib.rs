@@ -23,6 +23,7 @@
 //! ```
 
 mod counts;
+mod grpc;
 mod history;
 
 use std::fmt;
@@ -31,6 +32,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use counts::{Counts, Histogram};
+pub use grpc::GrpcStatus;
 pub use history::{EDGES_MAX, EdgeReport, HISTORY_SECS, History, MINUTE_SECS, Report, VersionReport};
 
 /// Time without a response after which a request counts as waiting.
