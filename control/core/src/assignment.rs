@@ -335,6 +335,11 @@ pub struct ServiceView {
     pub clients: Option<Policy>,
     #[cbor(n(11), tag(60003), with = "mesh_encoding::foreign", skip_if = "mesh_encoding::is_default")]
     pub routing: Arc<mesh_route::Routing>,
+    #[cbor(n(12), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub requests: mesh_route::RequestOptions,
+    /// The service's complete inbound policy, if it has proxied ports. A node keeps denied callers from its proxy.
+    #[cbor(n(13), tag(60003), skip_if = "mesh_encoding::is_default")]
+    pub callers: Option<Policy>,
 }
 
 /// A published port of a service, as sent to nodes.

@@ -23,6 +23,7 @@ const UNREACHABLE_PEERS: &str = "unreachable-peers";
 const CANDIDATES: &str = "tunnel-addresses";
 const GATEWAY: &str = "gateway";
 const GATEWAY_PROBLEM: &str = "gateway-problem.";
+const REQUEST_PROXY: &str = "request-proxy";
 const SERVING: &str = "serving";
 
 /// Maximum number of entries in one list.
@@ -52,6 +53,8 @@ pub struct EngineInfo {
     pub candidates: Vec<IpAddr>,
     /// The state of the gateway, or `None` if the agent has not tried to run one.
     pub gateway: Option<GatewayStatus>,
+    /// Whether the request proxy serves the current table, or `None` if the node needs no proxy.
+    pub request_proxy: Option<bool>,
 }
 
 /// The state of a node's gateway.
@@ -134,6 +137,7 @@ impl EngineInfo {
             unreachable_peers,
             candidates,
             gateway,
+            request_proxy,
         } = self;
         let labels = [
             (RUNTIME, join(runtime)),
@@ -144,6 +148,7 @@ impl EngineInfo {
             (ENCRYPTION_STAGE, join(encryption_stage.map(Stage::name))),
             (UNREACHABLE_PEERS, join(unreachable_peers)),
             (CANDIDATES, join(candidates)),
+            (REQUEST_PROXY, join(request_proxy.map(|is_up| if is_up { SERVING } else { "failed" }))),
             (LOG_DRIVERS, join(&support.log_drivers)),
             (VOLUME_DRIVERS, join(&support.volume_drivers)),
             (UNSUPPORTED, join(support.unsupported.iter().map(|feature| feature.name()))),
@@ -185,6 +190,7 @@ impl FromLabels for EngineInfo {
             encryption_stage: list(ENCRYPTION_STAGE).find_map(Stage::from_name),
             unreachable_peers: list(UNREACHABLE_PEERS).take(REPORTED_MAX).flat_map(str::parse).collect(),
             gateway: GatewayStatus::from_labels(labels),
+            request_proxy: labels.get(REQUEST_PROXY).map(|text| text == SERVING),
             candidates: list(CANDIDATES).take(REPORTED_MAX).flat_map(str::parse).collect(),
         }
     }

@@ -43,6 +43,7 @@ pub mod placement;
 pub mod policy;
 pub mod port;
 mod refusal;
+mod requests;
 pub mod roles;
 pub mod routes;
 pub mod runtime_support;

@@ -218,6 +218,7 @@ pub fn warnings(before: &Store, after: &Store, service: &Service) -> Vec<String>
     let (spec, old) = (&service.spec, before.service(service.id));
     let mut all: Vec<_> =
         idle_options(spec).map(|(key, need)| format!("label {key} applies to no {need}")).collect();
+    all.extend(crate::requests::warnings(old.map(AsRef::as_ref), service));
     all.extend(no_gateway_warning(after).filter(|_| spec.uses_gateway()).map(str::to_owned));
     all.extend(
         exposures(spec).filter(|it| old.is_none_or(|old| exposures(&old.spec).all(|known| known != *it))),

@@ -101,6 +101,13 @@ impl ServiceSpec {
         self.endpoint.ports.iter().any(|it| (it.published, it.protocol) == (Port::new(port), Protocol::Tcp))
     }
 
+    /// Returns whether the service has a VIP with a port that is balanced by request.
+    pub fn uses_request_proxy(&self) -> bool {
+        !self.labels.parsed().protocols.is_empty()
+            && self.endpoint.mode == EndpointMode::Vip
+            && !self.task.networks.is_empty()
+    }
+
     /// Returns whether the service has a route or is the fallback.
     pub fn uses_gateway(&self) -> bool {
         !self.routing().is_empty()

@@ -1,14 +1,18 @@
-//! Accepts the labels of routes under `labels`, where users of other proxies put them.
+//! Accepts the labels of routes and requests under `labels`, where users of other proxies put them.
 
-use mesh_api::label::{Declared, Routes, route_option};
+use mesh_api::label::{Declared, PROTOCOL, RETRY, Routes, TIMEOUT, route_option};
 
 use crate::ComposeError;
 use crate::model::Service;
 
-/// Moves the route labels to `deploy.labels`, where a change replaces no task. Fails if the two places disagree.
+/// Moves these labels to `deploy.labels`, where a change replaces no task. Fails if the two places disagree.
 pub fn adapt(service: &mut Service) -> Result<(), ComposeError> {
-    let is_route = |key: &str| Routes::declaration(key).is_some() || route_option(key).is_some();
-    for (key, value) in service.labels.extract_if(.., |key, _| is_route(key)) {
+    let is_moved = |key: &str| {
+        Routes::declaration(key).is_some()
+            || route_option(key).is_some()
+            || [PROTOCOL, RETRY, TIMEOUT].contains(&key)
+    };
+    for (key, value) in service.labels.extract_if(.., |key, _| is_moved(key)) {
         if service.deploy.labels.insert(key.clone(), value.clone()).is_some_and(|other| other != value) {
             return Err(ComposeError::new(
                 "labels",

@@ -19,7 +19,7 @@ use crate::output::Output;
 #[derive(Debug, Args)]
 #[command(
     override_usage = "meshctl service create [OPTIONS] IMAGE [COMMAND] [ARG...]",
-    after_help = "Examples:\n  meshctl service create --name web --replicas 3 -p 8080:80 mesh/whoami:1\n  meshctl service create --name api --network name=back,alias=db -e KEY=value mesh/whoami:1\n  meshctl service create --name agent --mode global --constraint node.role==worker mesh/whoami:1\n  meshctl service create --name vpn --network host --device /dev/net/tun --cap-add NET_ADMIN vpn:1\n  meshctl service create --name report --schedule '0 3 * * *' --schedule-timezone Europe/Berlin report:1"
+    after_help = "Examples:\n  meshctl service create --name web --replicas 3 -p 8080:80 mesh/whoami:1\n  meshctl service create --name api --network name=back,alias=db -e KEY=value mesh/whoami:1\n  meshctl service create --name cart --network back --protocol 9090/grpc cart:1\n  meshctl service create --name agent --mode global --constraint node.role==worker mesh/whoami:1\n  meshctl service create --name vpn --network host --device /dev/net/tun --cap-add NET_ADMIN vpn:1\n  meshctl service create --name report --schedule '0 3 * * *' --schedule-timezone Europe/Berlin report:1"
 )]
 pub struct CreateArgs {
     #[command(flatten)]

@@ -10,6 +10,7 @@ pub mod health;
 pub mod lists;
 pub mod policy;
 mod publish;
+mod requests;
 mod resources;
 mod restart;
 pub mod scale;
@@ -51,6 +52,8 @@ pub struct SpecFlags {
     restart: restart::RestartFlags,
     #[command(flatten)]
     schedule: schedule::ScheduleFlags,
+    #[command(flatten)]
+    requests: requests::RequestFlags,
     #[command(flatten, next_help_heading = "Update")]
     update: update::UpdateFlags,
     /// Pause updates once this percentage of tasks is updated, such as 10%, and send the same percentage of new
@@ -90,6 +93,7 @@ impl SpecFlags {
         self.unsupported.check()?;
         self.scale.apply(spec)?;
         self.schedule.apply(spec);
+        self.requests.apply(spec);
         self.container.apply(spec);
         self.health.apply(spec)?;
         self.resources.apply(&mut spec.task_template.resources);

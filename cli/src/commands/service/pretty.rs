@@ -10,7 +10,7 @@ use mesh_api::engine::service::{
     Endpoint, JobStatus, Placement, ResourceAmount, Service, ServiceMode, TaskSpec, UpdateConfig,
     UpdateStatus,
 };
-use mesh_api::label::{ContainerValues, Declared, HEALTH_HTTP};
+use mesh_api::label::{ContainerValues, Declared, HEALTH_HTTP, PROTOCOL, RETRY, TIMEOUT};
 
 use super::flags::health;
 use crate::output::text::{go_duration, human_size, since};
@@ -45,6 +45,11 @@ pub fn pretty(service: &Service, networks: &BTreeMap<String, String>, now: Times
     page.resources(task);
     page.endpoint(task, &service.endpoint, networks);
     page.section("Routes:", service.spec.describe_routes().iter().map(|route| format!(" {route}")));
+    let options = [("Protocol:", PROTOCOL), ("Retry:\t", RETRY), ("Timeout:", TIMEOUT)].into_iter();
+    page.section(
+        "Requests:",
+        options.filter_map(|(name, key)| Some(format!(" {name}\t{}", spec.labels.get(key)?))),
+    );
     page.0
 }
 

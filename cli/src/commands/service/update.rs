@@ -21,7 +21,7 @@ use crate::parse::shell_words::ShellWords;
 /// Arguments of `meshctl service update`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl service update --replicas 5 web\n  meshctl service update --image mesh/whoami:2 --update-order start-first web\n  meshctl service update --publish-add 8081:80 --label-add tier=front web\n  meshctl service update --publish-rm 80 web\n  meshctl service update --publish-add shop.example.com:80/https web\n  meshctl service update --allow-from-add app:5432 db"
+    after_help = "Examples:\n  meshctl service update --replicas 5 web\n  meshctl service update --image mesh/whoami:2 --update-order start-first web\n  meshctl service update --publish-add 8081:80 --label-add tier=front web\n  meshctl service update --publish-rm 80 web\n  meshctl service update --publish-add shop.example.com:80/https web\n  meshctl service update --allow-from-add app:5432 db\n  meshctl service update --protocol 9090/grpc --retry /shop.Cart/Get --request-timeout 5s cart"
 )]
 pub struct UpdateArgs {
     /// Service name or ID

@@ -23,6 +23,7 @@ mod duration;
 mod gateway;
 mod internal;
 mod parsed;
+mod requests;
 mod route;
 mod schedule;
 mod service;

@@ -1,5 +1,6 @@
 //! The labels of services. Changing them does not replace any task.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -7,15 +8,17 @@ use std::time::Duration;
 
 use jiff::tz::TimeZone;
 use mesh_policy::{Label, Ports, Rule};
+use mesh_route::{AppProtocol, Prefix, RequestOptions};
 use minicbor::{Decode, Encode};
 
 use crate::duration::duration;
+use crate::requests;
 use crate::schedule::{Overlap, Schedule, time_zone};
 use crate::value::{Value, ValueError};
 
 crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Selects the load-balancing algorithm: round robin, a consistent hash of the flow, or the task with fewer
-    /// connections out of two candidates.
+    /// connections out of two candidates. A proxy uses `rr` and `least` for requests, and otherwise prefers fast tasks.
     METHOD = "mesh.lb" => method: Option<Method> {
         since: 1,
         parse: |value| value.choice(&METHODS).map(Some) => "`rr`, `maglev`, `least`",
@@ -40,6 +43,34 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
             => "`local`, `zone`, `none`",
         default: Locality::Zone => "`zone`",
         if_invalid: Locality::Zone => "`zone`",
+    }
+
+    /// Balances each request that other tasks send to these ports of the service's virtual IP. `--protocol` sets this
+    /// label.
+    PROTOCOL = "mesh.protocol" => protocols: BTreeMap<u16, AppProtocol> {
+        since: 3,
+        parse: requests::protocols => "Up to 16 comma-separated entries `PORT/http` or `PORT/grpc`",
+        default: BTreeMap::new() => "Connections are balanced",
+        if_invalid: BTreeMap::new() => "the default",
+    }
+
+    /// Lets a proxy repeat failed requests even if a task may have processed them. It requires `mesh.protocol` or a
+    /// route. `--retry` sets this label.
+    RETRY = "mesh.retry" => retried_paths: Vec<Prefix> {
+        since: 3,
+        parse: requests::retried_paths
+            => "`true`, `false`, or up to 64 comma-separated paths such as `/search,/shop.Prices,/shop.Cart/Get`",
+        default: Vec::new() => "`false`",
+        if_invalid: Vec::new() => "`false`",
+    }
+
+    /// Limits the time from the end of a request to the start of its response, including retries. It requires
+    /// `mesh.protocol` or a route. `--request-timeout` sets this label.
+    TIMEOUT = "mesh.timeout" => request_timeout: Option<Duration> {
+        since: 3,
+        parse: time_limit => "A duration, such as `5s`, or `0` for no limit",
+        default: None => "`0`",
+        if_invalid: None => "`0`",
     }
 
     /// Limits how long a stopping task's connections get to finish before the task receives its stop signal.
@@ -150,8 +181,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Stops a run of a scheduled job after this time, and counts it as failed. `--schedule-timeout` sets this label.
     SCHEDULE_TIMEOUT = "mesh.schedule-timeout" => run_timeout: Option<Duration> {
         since: 3,
-        parse: |value| duration(value.text).map(|it| (!it.is_zero()).then_some(it))
-            => "A duration, such as `1h`, or `0` for no limit",
+        parse: time_limit => "A duration, such as `1h`, or `0` for no limit",
         default: None => "`0`",
         if_invalid: None => "`0`",
     }
@@ -252,6 +282,15 @@ impl ServiceValues {
         }
     }
 
+    /// Returns the options for the proxies that handle the service's requests.
+    pub fn requests(&self) -> RequestOptions {
+        RequestOptions {
+            ports: self.protocols.clone(),
+            retry: self.retried_paths.clone(),
+            timeout: self.request_timeout,
+        }
+    }
+
     /// Returns whether the port `published` is restricted to 127.0.0.1.
     pub fn is_loopback_only(&self, published: u16, udp: bool) -> bool {
         self.loopback_ports.iter().any(|ports| ports.contains(published, udp))
@@ -338,6 +377,10 @@ fn dependency(value: Value) -> Result<Dependency, ValueError> {
         let condition = conditions.into_iter().find(|known| known.to_string() == condition)?;
         is_name(service).then(|| Dependency { service: service.to_owned(), condition })
     })
+}
+
+fn time_limit(value: Value) -> Result<Option<Duration>, ValueError> {
+    duration(value.text).map(|it| (!it.is_zero()).then_some(it))
 }
 
 fn percentage(value: Value) -> Result<u8, ValueError> {

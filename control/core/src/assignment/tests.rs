@@ -98,6 +98,8 @@ fn sample(bits: u8) -> AssignmentSet {
         publish_not_ready: false,
         joins_sockets: false,
         routing: Arc::default(),
+        requests: mesh_route::RequestOptions::default(),
+        callers: None,
         canary: None,
         vips: [(NetworkId::from_bits(1), address)].into(),
         aliases: BTreeMap::new(),

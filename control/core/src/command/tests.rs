@@ -10,6 +10,7 @@ mod node;
 mod options;
 mod policy;
 mod raft_members;
+mod requests;
 mod restore;
 mod root_rotation;
 mod routes;

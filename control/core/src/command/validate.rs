@@ -129,6 +129,7 @@ pub(super) fn service(
     mode(spec.mode)?;
     schedule::check(spec)?;
     crate::routes::check_options(spec, stored)?;
+    crate::requests::check(spec, stored)?;
     if spec.mode.is_job() {
         let plain = [spec.update, spec.rollback].iter().all(|config| *config == UpdateConfig::default());
         require(plain, "update config", "Jobs may not have an update config")?;
@@ -172,6 +173,7 @@ fn service_labels(spec: &ServiceSpec, stored: Option<&ServiceSpec>, cluster: Clu
             .map_err(|error| Refusal::invalid(format!("label {}", label::EGRESS), error.to_string()))?;
     }
     duration(values.drain.unwrap_or_default(), &format!("label {}", label::DRAIN))?;
+    duration(values.request_timeout.unwrap_or_default(), &format!("label {}", label::TIMEOUT))?;
     require(
         !values.automatic_canary || values.canary_percent.is_some(),
         &format!("label {}", label::UPDATE_CANARY_AUTO),

@@ -351,6 +351,9 @@ pub(super) fn service(
     let mut balancing = Balancing::of(labels);
     // Nodes from before cluster version 3 do not know this field.
     balancing.ignores_zones &= store.tracks_releases();
+    let is_proxied = service.spec.uses_request_proxy() && joined.clone().next().is_some();
+    let callers =
+        || policy::of_service(service, policy::default_mode(store), &[Label::Allow, Label::Clients]);
     let view = ServiceView {
         name: service.spec.name.to_string(),
         created: service.meta.created_version,
@@ -359,6 +362,8 @@ pub(super) fn service(
         publish_not_ready: labels.publish_not_ready,
         joins_sockets: false,
         routing: service.spec.routing().clone(),
+        requests: labels.requests(),
+        callers: is_proxied.then(callers).flatten(),
         canary: service.rejected_canary().or_else(|| service.canary()),
         clients: clients.filter(|_| is_public).cloned(),
         vips: vips.map(|(network, address)| (*network, *address)).collect(),

@@ -127,8 +127,9 @@ fn departure(store: &Store, task: &Task) -> Option<TaskDeparture> {
         }
     };
     // Do not drain a canary task that has failed its analysis. It would keep failing requests on its open connections.
-    // A gateway only finishes the requests that it has already sent.
+    // A proxy only finishes the requests that it has already sent.
     let is_rejected = !service.spec.uses_gateway()
+        && !service.spec.uses_request_proxy()
         && service.rejected_canary().is_some_and(|canary| canary.spec_version == task.spec_version);
     let begun = || TaskDeparture {
         drain: if is_rejected {

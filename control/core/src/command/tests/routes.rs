@@ -8,7 +8,7 @@ use crate::port::Port;
 use crate::testing::VirtualCluster;
 
 /// Parses `KEY=VALUE` entries between spaces. A key lacks `mesh.`, and a leading dot stands for `route.`.
-fn labels(text: &str) -> Labels {
+pub(super) fn labels(text: &str) -> Labels {
     let entries = text.split(' ').filter_map(|entry| entry.split_once('='));
     entries.map(|(key, value)| (format!("mesh.{key}").replace("..", ".route."), value.to_owned())).collect()
 }
@@ -24,7 +24,7 @@ fn secret(name: &str) -> ContentSpec {
 }
 
 #[track_caller]
-fn assert_refused<T: std::fmt::Debug>(result: Result<T, Refusal>, expected: &str) {
+pub(super) fn assert_refused<T: std::fmt::Debug>(result: Result<T, Refusal>, expected: &str) {
     let message = result.expect_err(expected).to_string();
     assert!(message.contains(expected) && !message.contains("hunter2"), "{expected}: {message}");
 }
@@ -40,7 +40,7 @@ impl Fixture {
         fixture
     }
 
-    fn relabel(&mut self, id: ServiceId, text: &str) -> Result<(), Refusal> {
+    pub(super) fn relabel(&mut self, id: ServiceId, text: &str) -> Result<(), Refusal> {
         self.update(id, |spec| spec.labels = labels(text).into())
     }
 

@@ -68,6 +68,9 @@ fn disturb(cluster: &mut VirtualCluster, services: &mut Vec<ServiceId>, nets: &[
                 (mesh_policy::Label::ALL[pick(cluster, 3)].key(), ["none", ""][pick(cluster, 2)]);
             let change = |spec: &mut ServiceSpec| {
                 spec.labels.insert(key.to_owned(), value.to_owned());
+                let protocol =
+                    if key == label::EGRESS || spec.task.networks.is_empty() { "" } else { "80/http" };
+                spec.labels.insert(label::PROTOCOL.to_owned(), protocol.to_owned());
                 spec.labels.edit(|labels| labels.retain(|_, value| !value.is_empty()));
             };
             cluster.update_service(service, change).unwrap();
