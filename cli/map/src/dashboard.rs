@@ -248,6 +248,7 @@ impl Site {
             "charts" => charts::last_hour(daemon, query).await,
             "service" => panels::service(daemon, query).await,
             "tasks" => panels::tasks(daemon, query).await,
+            "requests" => panels::requests(daemon, query).await,
             "addresses" => panels::addresses(daemon, query).await,
             "logs" => panels::logs(daemon, query).await,
             "edge" => panels::edge(daemon, query).await,

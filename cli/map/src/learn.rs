@@ -22,7 +22,11 @@ pub struct Learned {
 /// count, because the target's node may have denied it.
 pub(crate) fn has_passed(edge: &MapEdge) -> bool {
     edge.traffic.received != 0
-        || edge.traffic.requests.as_ref().is_some_and(|it| it.total > it.failed)
+        || edge
+            .traffic
+            .requests
+            .as_ref()
+            .is_some_and(|it| it.total > it.failed || (it.proxied != 0 && edge.caller.kind != "route"))
         || edge.traffic.open != 0
         || (edge.traffic.opened != 0 && edge.protocol == "tcp")
 }

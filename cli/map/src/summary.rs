@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use mesh_api::map::{EdgeRequests, EdgeTraffic, MapEdge, MapParty};
+use mesh_traffic::GrpcStatus;
 
 /// The placeholder shown for a metric that cannot be measured.
 pub const NOT_MEASURED: &str = "not measured";
@@ -62,6 +63,36 @@ fn doubts(requests: &EdgeRequests) -> [u64; 2] {
     [client_errors, waiting].map(Option::unwrap_or_default)
 }
 
+/// Formats the counts that are not 0, such as `denied: 3, reset: 1`.
+fn list<'a>(counts: impl IntoIterator<Item = (&'a str, u64)>) -> String {
+    let counts = counts.into_iter().filter(|(_, count)| *count != 0);
+    counts.map(|(name, count)| format!("{name}: {count}")).collect::<Vec<_>>().join(", ")
+}
+
+/// Splits the responses of a status class, from 1 to 5, into gRPC statuses and the remaining HTTP responses.
+fn class_statuses(requests: &EdgeRequests, class: usize) -> impl Iterator<Item = (&'static str, u64)> {
+    let names = GrpcStatus::all().filter(|it| usize::from(it.http() / 100) == class).map(GrpcStatus::name);
+    let calls: Vec<_> = names.filter_map(|name| Some((name, *requests.grpc.get(name)?))).collect();
+    let all = requests.responses.get(class - 1).copied().unwrap_or(0);
+    let rest = calls.iter().map(|(_, count)| *count).fold(all, u64::saturating_sub);
+    calls.into_iter().chain([(["1xx", "2xx", "3xx", "4xx", "5xx"][class - 1], rest)])
+}
+
+/// Formats the outcomes of `requests`, such as `OK: 95, UNAVAILABLE: 5, retries: 5`.
+pub(crate) fn outcomes(requests: &EdgeRequests) -> String {
+    let unanswered = requests.responses.iter().copied().fold(requests.total, u64::saturating_sub);
+    let rest =
+        [("no response", unanswered), ("retries", requests.retries), ("ejections", requests.ejections)];
+    list((1..=5).flat_map(|class| class_statuses(requests, class)).chain(rest))
+}
+
+/// Formats the median latency, the 99th percentile and the outcomes of a task's or method's requests.
+pub fn request_cells(requests: Option<&EdgeRequests>) -> [String; 3] {
+    let latency = |nanos: Option<u64>| nanos.map_or_else(|| "-".to_owned(), duration);
+    let (p50, p99) = requests.map(|it| (it.p50, it.p99)).unwrap_or_default();
+    [latency(p50), latency(p99), requests.map(outcomes).unwrap_or_default()]
+}
+
 /// Returns whether the edge stands for DNS queries that have failed.
 fn is_lookup(edge: &MapEdge) -> bool {
     edge.port == 0 && edge.target.kind == "external"
@@ -95,7 +126,7 @@ pub(crate) fn edge_name(edge: &MapEdge) -> String {
 pub struct Summary {
     /// The port, with `/udp` if it is not a TCP port.
     pub port: String,
-    /// Requests per second for plain HTTP/1, and otherwise connection attempts per second.
+    /// Requests per second if they are measured, and otherwise connection attempts per second.
     pub rate: String,
     pub success: String,
     pub p50: String,
@@ -113,19 +144,18 @@ impl Summary {
         let requests = traffic.requests.as_ref();
         let or_unmeasured = |text: Option<String>| text.unwrap_or_else(|| NOT_MEASURED.to_owned());
         let [client_errors, waiting] = requests.map(doubts).unwrap_or_default();
-        let failures = [
+        let mut problems = vec![
             ("denied", traffic.denied),
             (if is_lookup(edge) { "no such name" } else { "refused" }, traffic.refused),
             ("unanswered", traffic.unanswered),
             ("reset", traffic.reset),
-            ("5xx", requests.and_then(|it| it.responses.get(4)).copied().unwrap_or(0)),
-            ("no response", requests.map_or(0, |it| it.aborted)),
-            ("abandoned", requests.map_or(0, |it| it.abandoned)),
-            ("waiting", waiting),
-            ("4xx", client_errors),
         ];
-        let problems =
-            failures.iter().filter(|(_, count)| *count != 0).map(|(name, count)| format!("{name}: {count}"));
+        if let Some(it) = requests {
+            problems.extend(class_statuses(it, 5));
+            problems.extend([("no response", it.aborted), ("abandoned", it.abandoned), ("waiting", waiting)]);
+            problems.extend(class_statuses(it, 4).filter(|_| client_errors != 0));
+            problems.extend([("retries", it.retries), ("ejections", it.ejections)]);
+        }
         let bytes = traffic.sent.saturating_add(traffic.received);
         let unit = match requests {
             Some(_) => "req/s",
@@ -139,7 +169,7 @@ impl Summary {
             p50: or_unmeasured(requests.and_then(|it| it.p50).map(duration)),
             p99: or_unmeasured(requests.and_then(|it| it.p99).map(duration)),
             throughput: format!("{}B/s", number(per_second(bytes, traffic))),
-            problems: problems.collect::<Vec<_>>().join(", "),
+            problems: list(problems),
         }
     }
 
@@ -165,7 +195,7 @@ fn per_second(count: u64, traffic: &EdgeTraffic) -> f64 {
     count as f64 / traffic.seconds.max(1) as f64
 }
 
-/// Returns the requests per second for plain HTTP/1, and otherwise the connection attempts per second.
+/// Returns the requests per second if they are measured, and otherwise the connection attempts per second.
 pub(crate) fn rate(traffic: &EdgeTraffic) -> f64 {
     let attempts = [traffic.opened, traffic.refused, traffic.unanswered, traffic.denied];
     let attempts = attempts.into_iter().fold(0, u64::saturating_add);
@@ -252,6 +282,18 @@ mod tests {
         let Summary { rate, p50, .. } = Summary::of(&http_edge("web", "app", 5));
         assert_eq!([rate, p50], ["100 req/s", "5ms"]);
         assert_eq!(Summary::of(&denied_edge("web", "db", 5432)).problems, "denied: 3");
+    }
+
+    #[test]
+    fn grpc_calls_are_listed_once_by_status() {
+        let mut edge = http_edge("web", "app", 5);
+        let requests = edge.traffic.requests.as_mut().unwrap();
+        (requests.responses, requests.retries) = (vec![0, 5990, 0, 3, 7], 2);
+        requests.grpc = [("OK", 5990), ("NOT_FOUND", 3), ("INTERNAL", 6)]
+            .map(|(name, count)| (name.to_owned(), count))
+            .into();
+        assert_eq!(outcomes(requests), "OK: 5990, NOT_FOUND: 3, INTERNAL: 6, 5xx: 1, retries: 2");
+        assert_eq!(Summary::of(&edge).problems, "INTERNAL: 6, 5xx: 1, retries: 2");
     }
 
     #[test]

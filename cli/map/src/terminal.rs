@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesh_api::engine::task::Task;
 use mesh_api::human::{printable, short_task_name};
-use mesh_api::map::{MapEdge, ServiceMap};
+use mesh_api::map::{MapEdge, ServiceMap, TaskTraffic};
 use mesh_api::mesh::Flow;
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyModifiers};
@@ -18,7 +18,7 @@ use ratatui::widgets::{Paragraph, Row, Table, TableState, Wrap};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::Daemon;
-use crate::summary::{Health, NOT_MEASURED, Summary, number, port_name, rate, target_name};
+use crate::summary::{Health, NOT_MEASURED, Summary, number, port_name, rate, request_cells, target_name};
 
 /// Time between the end of one refresh and the start of the next.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -281,7 +281,9 @@ impl View {
         let (tasks, flows) = self.data.as_ref().map_or((&[][..], &[][..]), |data| (&data.tasks, &data.flows));
         match &self.place {
             Place { edge: None, .. } => edge_table(self.edges(), width >= WIDE),
-            Place { task: None, .. } => task_table(tasks, flows),
+            Place { task: None, .. } => {
+                task_table(tasks, flows, self.data.as_ref().map_or(&[], |data| &data.map.tasks))
+            }
             Place { task: Some(task), .. } => flow_table(flows.iter().filter(|flow| has_task(flow, task))),
         }
     }
@@ -319,21 +321,33 @@ fn edge_table(edges: &[MapEdge], is_wide: bool) -> Contents {
     }
 }
 
-fn task_table(tasks: &[(&'static str, Task, String)], flows: &[Flow]) -> Contents {
+fn task_table(tasks: &[(&'static str, Task, String)], flows: &[Flow], traffic: &[TaskTraffic]) -> Contents {
     let count = |task: &str| flows.iter().filter(|flow| has_task(flow, task)).count().to_string();
-    let all = ["(all tasks)".to_owned(), String::new(), String::new(), String::new(), count("")];
+    let all = vec!["(all tasks)".to_owned(), String::new(), String::new(), String::new(), count("")];
     let rows = tasks.iter().map(|(role, task, node)| {
-        [
+        let received = traffic.iter().find(|it| *role == "target" && it.task == task.name);
+        let [_, p99, outcomes] = request_cells(received.and_then(|it| it.outcomes.as_ref()));
+        vec![
             short_task_name(&task.name).to_owned(),
             (*role).to_owned(),
             node.clone(),
             task.status.state.clone(),
             count(&task.name),
+            p99,
+            outcomes,
         ]
     });
     Contents {
-        columns: vec![("TASK", 0), ("ROLE", 8), ("NODE", 0), ("STATE", 10), ("FLOWS", 6)],
-        rows: [all].into_iter().chain(rows).map(|cells| (cells.into(), Color::Reset)).collect(),
+        columns: vec![
+            ("TASK", 0),
+            ("ROLE", 6),
+            ("NODE", 12),
+            ("STATE", 9),
+            ("FLOWS", 5),
+            ("P99", 6),
+            ("OUTCOMES", 0),
+        ],
+        rows: [all].into_iter().chain(rows).map(|cells| (cells, Color::Reset)).collect(),
         empty: "",
     }
 }

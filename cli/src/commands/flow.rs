@@ -28,7 +28,7 @@ pub enum Verb {
     Ls(LsArgs),
     /// Stream flows as they are opened, closed, refused or dropped
     #[command(
-        after_help = format!("{FILTERS}, event=new|closed|refused|dropped|audited\n\nExamples:\n  meshctl flow watch\n  meshctl flow watch --filter service=web --format json")
+        after_help = format!("{FILTERS}, event=new|closed|refused|dropped|audited\n\nExamples:\n  meshctl flow watch\n  meshctl flow watch --filter service=web --format json\n  meshctl flow watch --requests --filter target=api")
     )]
     Watch(WatchArgs),
 }
@@ -55,6 +55,10 @@ pub struct WatchArgs {
     /// Filter output based on conditions provided (can be repeated)
     #[arg(short, long = "filter", value_name = "KEY=VALUE", value_parser = key_value)]
     filters: Vec<(String, String)>,
+    /// Stream the requests to routes and to ports with --protocol instead (admins only). The filters are node, service,
+    /// caller, target and port
+    #[arg(long)]
+    requests: bool,
     /// Show only the flows of this node, without contacting a manager
     #[arg(long)]
     local: bool,
@@ -105,7 +109,8 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
 
 async fn list(args: &LsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let mut flows =
-        Flows::open(client, args.local, &args.list.filters(), &format!("limit={}", args.limit)).await?;
+        Flows::open(client, args.local, &args.list.filters(), &format!("flows?limit={}&", args.limit))
+            .await?;
     let mut rows = Vec::new();
     while let Some(flow) = flows.next(output).await? {
         rows.push(row(flow));
@@ -121,11 +126,12 @@ struct Flows {
 }
 
 impl Flows {
-    async fn open(client: &Client, local: bool, filters: &Filters, query: &str) -> Result<Self, CliError> {
+    /// Opens `resource`, which is the last segment of the path and the start of the query.
+    async fn open(client: &Client, local: bool, filters: &Filters, resource: &str) -> Result<Self, CliError> {
         let info = client.info().await?;
         let node = (local || !info.swarm.control_available).then_some(info.name);
-        let path = if node.is_some() { "/mesh/v1/flows" } else { "/mesh/v1/cluster/flows" };
-        let target = format!("{path}?{query}&filters={}", percent_encode(&filters.to_json()));
+        let path = if node.is_some() { "/mesh/v1" } else { "/mesh/v1/cluster" };
+        let target = format!("{path}/{resource}filters={}", percent_encode(&filters.to_json()));
         match client.http().json_lines(&target).await {
             Err(CliError::Daemon { status: 400, message }) => Err(CliError::Usage(message)),
             lines => Ok(Self { lines: lines?, node }),
@@ -174,7 +180,8 @@ async fn watch(args: &WatchArgs, client: &Client, output: &mut Output) -> Result
     let filters = ListArgs { filters: args.filters.clone(), ..ListArgs::default() }.filters();
     let template =
         args.format.as_deref().filter(|format| *format != "json").map(Template::parse).transpose()?;
-    let mut flows = Flows::open(client, args.local, &filters, "follow=1").await?;
+    let resource = if args.requests { "requests?" } else { "flows?follow=1&" };
+    let mut flows = Flows::open(client, args.local, &filters, resource).await?;
     while let Some(flow) = flows.next(output).await? {
         output.raw(&format_flow(&flow, args.format.is_some(), template.as_ref())?)?;
     }
@@ -186,6 +193,7 @@ fn format_flow(flow: &Flow, as_json: bool, template: Option<&Template>) -> Resul
     Ok(match (template, as_json) {
         (Some(template), _) => format!("{}\n", template.render_as::<Flow>(&value)?),
         (None, true) => format!("{value}\n"),
+        (None, false) if flow.event == "request" => printable(&format_request(flow)) + "\n",
         (None, false) => {
             let [caller, service] = [short_task_name(&flow.caller_task), &flow.service]
                 .map(|name| if name.is_empty() { String::new() } else { format!(" ({name})") });
@@ -202,6 +210,23 @@ fn format_flow(flow: &Flow, as_json: bool, template: Option<&Template>) -> Resul
             )
         }
     })
+}
+
+fn format_request(flow: &Flow) -> String {
+    let Flow { time, node, frontend, method, path, .. } = flow;
+    let caller = match flow.caller_task.as_str() {
+        "" => format!("{} ({})", flow.client, flow.caller),
+        task => short_task_name(task).to_owned(),
+    };
+    let task = if flow.task.is_empty() { "no task" } else { short_task_name(&flow.task) };
+    let status = match (flow.grpc_status.as_str(), flow.status) {
+        ("", 0) => "cancelled".to_owned(),
+        ("", status) => status.to_string(),
+        (status, _) => status.to_owned(),
+    };
+    let retries = if flow.retries == 0 { String::new() } else { format!(" retries={}", flow.retries) };
+    let duration = short_duration(flow.duration);
+    format!("{time} {node} {caller} -> {frontend} ({task}) {method} {path} {status} {duration}{retries}")
 }
 
 fn size(bytes: Option<u64>) -> String {

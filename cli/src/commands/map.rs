@@ -7,10 +7,10 @@ use clap::Args;
 use futures_util::FutureExt;
 use jiff::Timestamp;
 use mesh_api::engine::filter::Filters;
-use mesh_api::map::{MapEdge, ServiceMap, Skew, TaskTraffic};
+use mesh_api::map::{MapEdge, MethodTraffic, ServiceMap, Skew, TaskTraffic};
 use mesh_api::percent_encode;
 use mesh_map::dashboard::Dashboard;
-use mesh_map::summary::{NOT_MEASURED, Summary};
+use mesh_map::summary::{NOT_MEASURED, Summary, request_cells};
 use mesh_map::{Daemon, export, learn, terminal};
 
 use crate::client::Client;
@@ -27,9 +27,10 @@ const RESPONSE_MAX: usize = 256 << 20;
 /// Arguments of `meshctl map`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "RATE counts requests for plain HTTP/1, and connections otherwise. P50 and P99 are the time to the \
-                  first byte of a response.\n\nExamples:\n  meshctl map\n  meshctl map shop --since 15m\n  meshctl map \
-                  --watch\n  meshctl map --tasks web\n  meshctl map --format dot | dot -Tsvg >map.svg"
+    after_help = "RATE counts requests for routes, ports with --protocol and plain HTTP/1, and connections otherwise. \
+                  P50 and P99 are the time to the first byte of a response.\n\nExamples:\n  meshctl map\n  meshctl map \
+                  shop --since 15m\n  meshctl map --watch\n  meshctl map --tasks web\n  meshctl map --methods web\n  \
+                  meshctl map --format dot | dot -Tsvg >map.svg"
 )]
 pub struct MapArgs {
     /// Show only the traffic to or from this stack or service
@@ -47,6 +48,9 @@ pub struct MapArgs {
     /// List the requests and connections of each task instead of the edges
     #[arg(long, conflicts_with_all = ["format", "watch"])]
     tasks: bool,
+    /// List the requests by HTTP or gRPC method, for routes and ports with --protocol
+    #[arg(long, conflicts_with_all = ["format", "watch", "tasks"])]
+    methods: bool,
 }
 
 /// Arguments of `meshctl dashboard`.
@@ -207,6 +211,7 @@ pub async fn map(args: &MapArgs, client: &Client, output: &mut Output) -> Result
     }
     match format {
         _ if args.tasks => list_tasks(&map.tasks, output)?,
+        _ if args.methods => list_methods(&map.methods, output)?,
         Some("json") => {
             output.json(&serde_json::to_value(&map).map_err(|error| CliError::Output(error.into()))?)?;
         }
@@ -265,15 +270,43 @@ fn list_tasks(tasks: &[TaskTraffic], output: &mut Output) -> Result<(), CliError
         ("Errors", "5XX"),
         ("Opened", "NEW CONNECTIONS"),
         ("Open", "OPEN"),
+        ("P50", "P50"),
+        ("P99", "P99"),
+        ("Outcomes", "OUTCOMES"),
     ];
     let row = |it: &TaskTraffic| {
         let [requests, errors, opened, open] =
             [it.requests, it.requests.map(|_| it.server_errors), Some(it.opened), Some(it.open)]
                 .map(|count| count.map_or_else(|| NOT_MEASURED.to_owned(), |count| count.to_string()));
-        Row::new(FIELDS, [it.task.clone(), requests, errors, opened, open])
+        let [p50, p99, outcomes] = request_cells(it.outcomes.as_ref());
+        Row::new(FIELDS, [it.task.clone(), requests, errors, opened, open, p50, p99, outcomes])
     };
-    let columns = &["Task", "Requests", "Errors", "Opened", "Open"];
+    let columns = &["Task", "Requests", "Errors", "Opened", "Open", "P50", "P99", "Outcomes"];
     Listing { fields: FIELDS, columns, rows: tasks.iter().map(row).collect() }
+        .show(&ListArgs::default(), output)
+}
+
+fn list_methods(methods: &[MethodTraffic], output: &mut Output) -> Result<(), CliError> {
+    const FIELDS: &[(&str, &str)] = &[
+        ("Service", "SERVICE"),
+        ("Method", "METHOD"),
+        ("Requests", "REQUESTS"),
+        ("P50", "P50"),
+        ("P99", "P99"),
+        ("Outcomes", "OUTCOMES"),
+    ];
+    if methods.is_empty() {
+        output.note("No request has used a route or a port with --protocol in this period.");
+    }
+    let row = |it: &MethodTraffic| {
+        let [p50, p99, outcomes] = request_cells(Some(&it.outcomes));
+        Row::new(
+            FIELDS,
+            [it.service.clone(), it.method.clone(), it.outcomes.total.to_string(), p50, p99, outcomes],
+        )
+    };
+    let columns = &["Service", "Method", "Requests", "P50", "P99", "Outcomes"];
+    Listing { fields: FIELDS, columns, rows: methods.iter().map(row).collect() }
         .show(&ListArgs::default(), output)
 }
 

@@ -13,6 +13,7 @@
 //! also holds while a shared dependency is down. The canary fails when a mixture of sequential probability ratio tests
 //! rejects this hypothesis (Robbins, "Statistical Methods Related to the Law of the Iterated Logarithm", 1970). Such a
 //! test stays valid however often it is evaluated. It needs independent events, so it counts one failure per connection.
+//! Behind a proxy, it counts every failed request. A gRPC call counts as its [`GrpcStatus::http`].
 //!
 //! # Failures on a few connections, and other symptoms
 //!
@@ -34,7 +35,7 @@ mod tests;
 
 use std::fmt;
 
-use mesh_traffic::Counts;
+use mesh_traffic::{Counts, GrpcStatus};
 use minicbor::{Decode, Encode};
 
 pub use self::analyzer::Analyzer;
@@ -63,7 +64,7 @@ const Z_SCORE: f64 = 2.33;
 /// numbers.
 const SCALE: f64 = 1e6;
 
-/// Request and failure counts for one version of a service. For traffic that is not HTTP/1, each connection counts as
+/// Request and failure counts for one version of a service. If requests are not measured, each connection counts as
 /// one request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Outcomes {
@@ -74,7 +75,7 @@ pub struct Outcomes {
     /// Number of connections with at least one failure.
     #[n(2)]
     pub failed_connections: u64,
-    /// Number of HTTP/1 requests that did not fail.
+    /// Number of measured requests that did not fail.
     #[n(3)]
     pub http_successes: u64,
 }
@@ -130,6 +131,9 @@ pub struct Evidence {
     /// The log-likelihood ratio for each hypothesis in [`FACTORS`], multiplied by [`SCALE`].
     #[n(4)]
     log_ratios: [i64; 5],
+    /// The gRPC status in which the canary's errors exceed the old version's the most.
+    #[cbor(n(5), tag(60003))]
+    pub grpc_status: Option<GrpcStatus>,
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "the conversion saturates")]
@@ -138,6 +142,10 @@ fn add_scaled(sum: &mut i64, value: f64) {
 }
 
 impl Evidence {
+    fn status_suffix(&self) -> String {
+        self.grpc_status.map(|status| format!(" (gRPC status {})", status.name())).unwrap_or_default()
+    }
+
     /// Compares one caller's requests to the two versions during the same period. `canary` and `baseline`
     /// must each contain at least one request.
     fn compare(&mut self, canary: Outcomes, baseline: Outcomes) {
@@ -173,7 +181,12 @@ impl fmt::Display for Evidence {
         if self.canary.requests == 0 {
             return f.write_str("the new version has received no requests");
         }
-        write!(f, "{} failed on the new version, and {} on the old version", self.canary, self.baseline)
+        let status = self.status_suffix();
+        write!(
+            f,
+            "{} failed on the new version{status}, and {} on the old version",
+            self.canary, self.baseline
+        )
     }
 }
 
@@ -184,7 +197,7 @@ pub enum Verdict {
     #[default]
     #[n(0)]
     Running,
-    /// The update is on hold, because the canary has served too few successful HTTP/1 requests.
+    /// The update is on hold, because the canary has served too few successful requests.
     #[n(1)]
     TooLittleTraffic,
     /// The update is on hold, because the canary stays withdrawn, or has no verdict within the time limit.
@@ -249,7 +262,7 @@ pub enum Finding {
     /// The callers send their requests over their open connections to the old version.
     #[n(1)]
     KeptConnections,
-    /// The service has connections, but no plain HTTP/1 requests.
+    /// The service has connections, but no measured requests.
     #[n(2)]
     NotHttp,
 }
@@ -264,8 +277,13 @@ impl Analysis {
     pub(crate) fn advice(&self) -> &'static str {
         match self.finding {
             Some(Finding::Withdrawn { .. }) => "Deploy a fix",
-            Some(Finding::KeptConnections) => "Restart the callers or limit the age of their connections",
-            Some(Finding::NotHttp) => "Check the new version yourself",
+            Some(Finding::KeptConnections) => {
+                "Restart the callers once the service balances by request (label mesh.protocol)"
+            }
+            Some(Finding::NotHttp) => {
+                "Set the label mesh.protocol and restart the callers if they use gRPC without TLS. Otherwise check \
+                 the new version yourself"
+            }
             None => "Wait for more traffic",
         }
     }
@@ -280,7 +298,8 @@ impl fmt::Display for Analysis {
             (Some(Finding::Withdrawn { symptom, affected, requests }), _) => {
                 return write!(
                     f,
-                    "the new version was taken out of traffic, because {affected} of {requests} requests {symptom}"
+                    "the new version was taken out of traffic, because {affected} of {requests} requests {symptom}{}",
+                    self.evidence.status_suffix()
                 );
             }
             (Some(Finding::NotHttp), _) => {
@@ -288,17 +307,14 @@ impl fmt::Display for Analysis {
                     0 => "no caller has reconnected to it".to_owned(),
                     count => format!("it has had {count} connections"),
                 };
-                return write!(
-                    f,
-                    "the new version's requests cannot be measured without plain HTTP/1, and {reached}"
-                );
+                return write!(f, "the new version's requests cannot be measured, and {reached}");
             }
             (Some(Finding::KeptConnections), _) => {
                 f.write_str("the callers keep their connections to the old version, and do not reconnect; ")?;
             }
             (None, Verdict::TooLittleTraffic) => write!(
                 f,
-                "too little traffic, the new version has served {} of the {SUCCESSES_MIN} plain HTTP/1 requests \
+                "too little traffic, the new version has served {} of the {SUCCESSES_MIN} requests \
                  that it needs; ",
                 canary.http_successes
             )?,

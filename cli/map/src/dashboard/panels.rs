@@ -6,7 +6,7 @@ use mesh_api::engine::node::Node;
 use mesh_api::engine::service::{NAMESPACE_LABEL, Service, TaskSpec};
 use mesh_api::engine::task::Task;
 use mesh_api::human::{printable, short_task_name};
-use mesh_api::map::{ClusterUsage, MapEdge, ServiceMap};
+use mesh_api::map::{ClusterUsage, EdgeRequests, MapEdge, ServiceMap};
 use mesh_api::mesh::{Diagnostics, Flow, PathRoute, PeerPath, Vip};
 use mesh_api::percent_encode;
 use mesh_api::policy::ConnectionCheck;
@@ -15,7 +15,7 @@ use super::widgets::{
     self, Query, age, badge, bytes, edge_query, empty, meter, optional, replicas, table, text, tile,
     update_state, value,
 };
-use crate::summary::{Health, Summary, duration, percent};
+use crate::summary::{Health, Summary, duration, outcomes, percent, request_cells};
 use crate::{Daemon, filters};
 
 /// Maximum number of tasks, backends or log lines in a panel. The flow table shows a third as many rows.
@@ -147,6 +147,24 @@ pub async fn tasks(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     })
 }
 
+/// Renders the statuses and latencies of a service's requests by task and by method.
+pub async fn requests(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
+    let map: ServiceMap = daemon.get(&query.service_map_path()).await?;
+    let row = |kind: &str, name: &str, requests: &EdgeRequests| {
+        let [p50, p99, outcomes] = request_cells(Some(requests)).map(text);
+        [html! { (name) " " span.detail { (kind) } }, text(requests.total), p50, p99, outcomes]
+    };
+    let tasks =
+        map.tasks.iter().filter_map(|it| Some(row("task", short_task_name(&it.task), it.outcomes.as_ref()?)));
+    let methods = map.methods.iter().map(|it| row("method", &it.method, &it.outcomes));
+    let rows: Vec<_> = tasks.take(ROWS_MAX).chain(methods).collect();
+    Ok(html! {
+        @if rows.is_empty() { (empty("No requests were measured in this period.")) }
+        @else { (table(["Name", "Requests", "p50", "p99", "Outcomes"], rows)) }
+        @if map.tasks.len() > ROWS_MAX { p.empty { code { "meshctl map --tasks" } " lists all tasks." } }
+    })
+}
+
 /// Renders a service's VIPs and published ports with their backends.
 ///
 /// The connected node knows the backends of a VIP only if the node is attached to the VIP's network. For other VIPs,
@@ -244,17 +262,13 @@ pub async fn edge(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     };
     let (traffic, Summary { rate, success, p50, p99, throughput, problems, .. }) =
         (&edge.traffic, Summary::of(edge));
-    let statuses = traffic.requests.as_ref().map(|requests| {
-        let classes = (1..).zip(&requests.responses).filter(|(_, count)| **count != 0);
-        classes.map(|(class, count)| format!("{class}xx: {count}")).collect::<Vec<_>>().join(", ")
-    });
     Ok(html! {
         div { @if !problems.is_empty() { p.notice.(Health::of(traffic).name()) { strong { "Failures in this period: " } (problems) } } }
         dl.tiles {
             @for (caption, text) in [("Rate", rate), ("Success", success), ("p50", p50), ("p99", p99)] { (tile(caption, &value(&text))) }
         }
         dl.tiles.facts {
-            (tile("Responses", &optional(statuses)))
+            (tile("Responses", &optional(traffic.requests.as_ref().map(outcomes))))
             (tile("Open connections", &text(traffic.open)))
             (tile("Throughput", &value(&throughput)))
             (tile("TCP handshake", &optional(traffic.handshake.map(duration))))

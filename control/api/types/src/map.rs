@@ -1,5 +1,7 @@
 //! Types of the `/mesh/v1` routes for the service map.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::blank;
@@ -15,6 +17,9 @@ pub struct ServiceMap {
     pub edges: Vec<MapEdge>,
     /// The traffic that each running task of the selected services has received, sorted by service and slot.
     pub tasks: Vec<TaskTraffic>,
+    /// The proxied requests of the selected services by method, sorted by service and then by falling number.
+    #[serde(skip_serializing_if = "blank")]
+    pub methods: Vec<MethodTraffic>,
     /// The services whose tasks receive very different shares of the traffic.
     pub skews: Vec<Skew>,
     /// Warnings about nodes whose traffic is missing or incomplete.
@@ -32,7 +37,7 @@ pub struct TaskTraffic {
     pub task: String,
     /// Whether the task runs the new version of a canary update.
     pub is_canary: bool,
-    /// Number of plain HTTP/1 responses in the period. Null if no task of the service has sent one.
+    /// Number of measured responses in the period. Null if no task of the service has sent one.
     pub requests: Option<u64>,
     /// Number of 5xx responses in the period.
     pub server_errors: u64,
@@ -40,6 +45,21 @@ pub struct TaskTraffic {
     pub opened: u64,
     /// Number of connections that are open now.
     pub open: u64,
+    /// The statuses and latencies of the task's requests. Absent if `Requests` is null.
+    #[serde(skip_serializing_if = "blank")]
+    pub outcomes: Option<EdgeRequests>,
+}
+
+/// The requests with one method that the gateways and request proxies have received for a service.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct MethodTraffic {
+    /// The service's name.
+    pub service: String,
+    /// An HTTP method, a gRPC method such as `shop.Cart/Add`, or `other` for all further methods.
+    pub method: String,
+    /// The statuses and latencies of the requests.
+    pub outcomes: EdgeRequests,
 }
 
 /// An uneven distribution of a service's traffic over its tasks.
@@ -176,11 +196,11 @@ pub struct EdgeTraffic {
     /// connections that were not refused, unanswered, denied or reset. It is then null if none failed, because a
     /// handshake says nothing about the requests that follow.
     pub success_rate: Option<f64>,
-    /// Request counts and latencies. Set only if the traffic is unencrypted HTTP/1.
+    /// Request counts and latencies. Set only if the traffic is proxied or is unencrypted HTTP/1.
     pub requests: Option<EdgeRequests>,
 }
 
-/// Counts and latencies of the unencrypted HTTP/1 requests in one period.
+/// Counts and latencies of the requests in one period. A proxied request counts once, by its first attempt.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EdgeRequests {
@@ -200,6 +220,18 @@ pub struct EdgeRequests {
     pub p50: Option<u64>,
     /// 99th percentile of the time to first byte in nanoseconds.
     pub p99: Option<u64>,
+    /// Number of gRPC calls by status, such as `NOT_FOUND`. `Responses` counts them by the equivalent HTTP status.
+    #[serde(skip_serializing_if = "blank")]
+    pub grpc: BTreeMap<String, u64>,
+    /// Number of requests that a gateway or request proxy has balanced.
+    #[serde(skip_serializing_if = "blank")]
+    pub proxied: u64,
+    /// Number of further attempts after failed attempts.
+    #[serde(skip_serializing_if = "blank")]
+    pub retries: u64,
+    /// Number of times that a proxy has ejected a failing task.
+    #[serde(skip_serializing_if = "blank")]
+    pub ejections: u64,
 }
 
 /// The traffic of the last hour, by minute.
@@ -221,6 +253,6 @@ pub struct TrafficHistory {
 pub struct TrafficMinute {
     /// The start of the minute in seconds since the Unix epoch.
     pub start: u64,
-    /// The combined traffic of the selected edges. If any selected edge carries HTTP/1, only HTTP/1 edges are counted.
+    /// The combined traffic of the selected edges. If any selected edge has `Requests`, only such edges are counted.
     pub traffic: EdgeTraffic,
 }

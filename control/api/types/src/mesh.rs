@@ -83,8 +83,8 @@ pub struct Backend {
 pub struct Flow {
     /// Time of the event, or creation time of the flow, in RFC 3339 format.
     pub time: String,
-    /// The event type: `new`, `closed`, `refused`, `dropped` or `audited`. An `audited` flow violated network policy
-    /// but was let through. Set for events only.
+    /// The event type: `new`, `closed`, `refused`, `dropped`, `audited` or `request`. An `audited` flow violated
+    /// network policy but was let through. Set for events only.
     #[serde(skip_serializing_if = "blank")]
     pub event: String,
     /// `opening`, `replied`, `established`, `closing` or `refused`. Set for conntrack entries only.
@@ -99,7 +99,7 @@ pub struct Flow {
     /// The network policy label that the flow violates, such as `mesh.allow`. Set for policy violations only.
     #[serde(skip_serializing_if = "blank")]
     pub label: String,
-    /// Name of the client's service, if the client is a task of a service.
+    /// Name of the client's service, if the client is a task of a service. For a routed request, the route.
     #[serde(skip_serializing_if = "blank")]
     pub caller: String,
     /// Name of the client's task, if the client is a task.
@@ -125,7 +125,7 @@ pub struct Flow {
     pub vni: u32,
     /// The client's `address:port`.
     pub client: String,
-    /// The `address:port` that the client sends to.
+    /// The `address:port` that the client sends to, or `service:port` for a request.
     pub frontend: String,
     /// The `address:port` on which the backend receives the flow.
     pub backend: String,
@@ -140,6 +140,24 @@ pub struct Flow {
     /// IP address of the node that received the request on a published port, if it differs from the reporting node.
     #[serde(skip_serializing_if = "blank")]
     pub ingress_node: String,
+    /// The HTTP method. This field and the next five are set for `request` events only.
+    #[serde(skip_serializing_if = "blank")]
+    pub method: String,
+    /// The start of the path, without the query. Unprintable bytes are percent-encoded.
+    #[serde(skip_serializing_if = "blank")]
+    pub path: String,
+    /// The HTTP status. Absent if the caller did not wait for the response.
+    #[serde(skip_serializing_if = "blank")]
+    pub status: u32,
+    /// The status of a gRPC call, such as `NOT_FOUND`.
+    #[serde(skip_serializing_if = "blank")]
+    pub grpc_status: String,
+    /// Nanoseconds to the end of the response.
+    #[serde(skip_serializing_if = "blank")]
+    pub duration: u64,
+    /// Number of attempts after the first.
+    #[serde(skip_serializing_if = "blank")]
+    pub retries: u32,
     /// Hostname of the reporting node. Set only in cluster-wide responses.
     #[serde(skip_serializing_if = "blank")]
     pub node: String,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mesh_traffic::{Edge, VersionReport};
+use mesh_traffic::{Edge, GrpcStatus, VersionReport};
 
 use super::sampler::{Sampler, Source, Traffic};
 use super::symptoms::{Symptom, Tally, WINDOWS_MIN, Windows};
@@ -111,6 +111,7 @@ impl Analyzer {
 
     fn decide(&mut self, monitor: Duration, now: Timestamp) -> Verdict {
         self.analysis.finding = None;
+        self.analysis.evidence.grpc_status = self.trial.total.grpc_status(Symptom::Failures);
         let evidence = &self.analysis.evidence;
         if evidence.is_worse() && self.is_corroborated() {
             return Verdict::Failed;
@@ -126,6 +127,7 @@ impl Analyzer {
                 self.lasting_symptom().or_else(|| self.stalled(is_warm, is_starved))
         {
             self.trial.withdrawal = Some((now, symptom, tally));
+            self.analysis.evidence.grpc_status = self.trial.total.grpc_status(symptom);
             let Tally { affected, requests, .. } = tally;
             self.analysis.finding = Some(Finding::Withdrawn { symptom, affected, requests });
             return Verdict::Running;
@@ -265,7 +267,9 @@ impl Trial {
             add(&mut round, outcomes);
             add(self.clients.entry(*client).or_default(), outcomes);
             // A version that is still warming up loses a few impatient callers.
-            let excused = if is_warm || !traffic.is_http { 0 } else { traffic.canary.abandoned };
+            let late = traffic.canary.grpc_calls(GrpcStatus::DEADLINE_EXCEEDED);
+            let excused =
+                if is_warm || !traffic.is_http { 0 } else { traffic.canary.abandoned.saturating_add(late) };
             outcomes[0].failed = outcomes[0].failed.saturating_sub(excused);
             add(&mut self.unpaired.entry(edge.clone()).or_default().0, outcomes);
             self.windows.add(edge, traffic);

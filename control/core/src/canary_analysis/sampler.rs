@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_traffic::{Counts, Edge, Party, VersionReport};
+use mesh_traffic::{Counts, Edge, GrpcStatus, Party, VersionReport};
 
-use super::Outcomes;
+use super::symptoms::Tally;
+use super::{Outcomes, Symptom};
 use crate::id::NodeId;
 
 /// A sender of requests: an edge, and the client group if its caller is outside the cluster.
@@ -15,7 +16,7 @@ pub(super) type Source = (Edge, u64);
 pub(super) struct Traffic {
     pub canary: Counts,
     pub baseline: Counts,
-    /// Whether the edge has ever carried an HTTP/1 response.
+    /// Whether the edge has ever carried a measured request.
     pub is_http: bool,
 }
 
@@ -24,6 +25,22 @@ impl Traffic {
         self.canary.add(&other.canary);
         self.baseline.add(&other.baseline);
         self.is_http |= other.is_http;
+    }
+
+    /// Returns the gRPC status that contributes the most to the canary's `symptom`.
+    pub(super) fn grpc_status(&self, symptom: Symptom) -> Option<GrpcStatus> {
+        let class = match symptom {
+            Symptom::Failures => 5,
+            Symptom::ClientErrors => 4,
+            Symptom::Latency | Symptom::Hanging => return None,
+        };
+        let excess = |status: GrpcStatus| {
+            let count = |counts: &Counts| (counts.response_count(), counts.grpc_calls(status));
+            Tally::new(count(&self.canary), count(&self.baseline)).excess()
+        };
+        let statuses =
+            self.canary.grpc.keys().copied().filter(|it| it.http() / 100 == class && excess(*it) > 0.0);
+        statuses.max_by(|one, other| excess(*one).total_cmp(&excess(*other)))
     }
 
     /// Returns the outcomes on the canary and on the old version.
@@ -51,16 +68,12 @@ impl Sampler {
                 if edge.caller == Party::Outside {
                     counts.unanswered = 0;
                 }
-                // The gateway balances each request, so a request is as independent as a connection.
-                if matches!(edge.caller, Party::Route(_)) {
-                    let (requests, failed) = counts.outcomes(true);
-                    counts.opened = counts.opened.max(requests.saturating_sub(counts.unopened()));
-                    counts.failed_connections = failed.saturating_sub(counts.unopened());
-                }
+                // A proxied request can reach the canary just as a new connection can.
+                counts.opened = counts.opened.saturating_add(counts.proxied);
                 totals.entry(((edge, client), version)).or_default().add(&counts);
             }
         }
-        let answered = self.0.values().flatten().filter(|(_, counts)| counts.response_count() != 0);
+        let answered = self.0.values().flatten().filter(|(_, counts)| counts.is_http());
         let http: BTreeSet<_> = answered.map(|(((edge, _), _), _)| edge).collect();
         let mut sources = BTreeMap::<_, Traffic>::new();
         for (totals, before) in self.0.iter().filter_map(|(node, it)| Some((it, previous.get(node)?))) {

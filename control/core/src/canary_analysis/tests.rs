@@ -1,5 +1,6 @@
 //! Simulates releases with random traffic, and feeds the counters through the [`Analyzer`] as the leader does.
 
+mod grpc;
 mod pooled;
 
 use std::collections::BTreeMap;

@@ -21,7 +21,7 @@ macro_rules! counts {
                 #[n($index)]
                 pub $field: u64,
             )*
-            /// Number of HTTP/1 responses in the status classes 1xx to 5xx.
+            /// Number of HTTP responses in the status classes 1xx to 5xx.
             #[n(0)]
             pub responses: [u64; 5],
             /// The time to first byte of the responses.
@@ -35,13 +35,20 @@ macro_rules! counts {
             pub waiting: u64,
             /// Number of gRPC calls by status. Each call is also in `responses`, as its [`GrpcStatus::http`].
             #[n(17)]
+            #[serde(skip_serializing_if = "is_default")]
             pub grpc: BTreeMap<GrpcStatus, u64>,
             /// Number of further attempts that a proxy has made after the counted attempts failed.
             #[n(18)]
+            #[serde(skip_serializing_if = "is_default")]
             pub retries: u64,
             /// Number of times that a proxy has ejected a task.
             #[n(19)]
+            #[serde(skip_serializing_if = "is_default")]
             pub ejections: u64,
+            /// Number of requests that a proxy has balanced. meshd sets it with [`Self::mark_proxied`].
+            #[cbor(skip)]
+            #[serde(skip_serializing_if = "is_default")]
+            pub proxied: u64,
         }
 
         impl Counts {
@@ -66,10 +73,11 @@ macro_rules! counts {
                     responses: std::array::from_fn(|class| self.responses[class].saturating_sub(old.responses[class])),
                     latency: self.latency.since(&old.latency),
                     grpc: self.grpc.iter().map(|(status, count)| {
-                        (*status, count.saturating_sub(*old.grpc.get(status).unwrap_or(&0)))
+                        (*status, count.saturating_sub(old.grpc_calls(*status)))
                     }).collect(),
                     retries: self.retries.saturating_sub(old.retries),
                     ejections: self.ejections.saturating_sub(old.ejections),
+                    proxied: self.proxied.saturating_sub(old.proxied),
                     ..*self
                 }
             }
@@ -87,6 +95,7 @@ macro_rules! counts {
                 }
                 self.retries = sum([self.retries, other.retries]);
                 self.ejections = sum([self.ejections, other.ejections]);
+                self.proxied = sum([self.proxied, other.proxied]);
                 (self.open, self.waiting) = (sum([self.open, other.open]), sum([self.waiting, other.waiting]));
             }
         }
@@ -109,6 +118,10 @@ counts! {
     16 latency_micros: LatencyMicros,
 }
 
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
 fn sum(values: impl IntoIterator<Item = u64>) -> u64 {
     values.into_iter().fold(0, u64::saturating_add)
 }
@@ -122,7 +135,23 @@ impl Counts {
         self.latency.add_bucket(latency_bucket(micros).try_into().unwrap_or(u8::MAX), 1);
     }
 
-    /// Returns the number of HTTP/1 responses.
+    /// Completes the counts of a proxy. A proxy balances each request, so a request is as independent as a connection.
+    pub fn mark_proxied(&mut self) {
+        let (requests, failed) = self.outcomes(true);
+        (self.proxied, self.failed_connections) = (requests, failed.saturating_sub(self.unopened()));
+    }
+
+    /// Returns whether these counts measure requests, and not only connections.
+    pub fn is_http(&self) -> bool {
+        self.response_count() != 0 || self.proxied != 0
+    }
+
+    /// Returns the number of gRPC calls that ended with `status`.
+    pub fn grpc_calls(&self, status: GrpcStatus) -> u64 {
+        self.grpc.get(&status).copied().unwrap_or(0)
+    }
+
+    /// Returns the number of HTTP responses.
     pub fn response_count(&self) -> u64 {
         sum(self.responses)
     }

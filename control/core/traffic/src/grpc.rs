@@ -37,6 +37,10 @@ impl GrpcStatus {
     pub const INTERNAL: Self = Self(13);
     pub const UNAVAILABLE: Self = Self(14);
 
+    pub fn all() -> impl Iterator<Item = Self> {
+        (0..).map(Self).take(CODES.len())
+    }
+
     /// Replaces an undefined code with [`Self::UNKNOWN`], as gRPC's clients do.
     #[must_use]
     pub fn defined(self) -> Self {

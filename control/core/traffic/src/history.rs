@@ -19,6 +19,8 @@ pub const EDGES_MAX: usize = 4096;
 const UNANSWERED_MAX: usize = 64;
 /// Maximum number of edges from one caller to external destinations that have replied.
 const EXTERNAL_MAX: usize = 512;
+/// Maximum number of methods of one service. The methods of both proxies of a node fit.
+pub const METHODS_MAX: usize = 80;
 
 /// One node's traffic history for each edge of the service map.
 ///
@@ -66,7 +68,7 @@ pub struct EdgeReport {
     pub counts: Counts,
     /// Length of the period in seconds. The period does not begin before the edge first had traffic.
     pub seconds: u64,
-    /// Whether the edge has ever carried an HTTP/1 response.
+    /// Whether the edge has ever carried a measured request.
     pub is_http: bool,
     /// Number of seconds since the edge last had traffic, if known.
     #[serde(default)]
@@ -90,6 +92,7 @@ impl Series {
     fn limit(edge: &Edge, total: &Counts) -> Option<usize> {
         match edge.target {
             Party::Other => None,
+            Party::Method(_) => Some(METHODS_MAX),
             _ if !total.is_answered(edge.udp) => Some(UNANSWERED_MAX),
             Party::External(_) => Some(EXTERNAL_MAX),
             _ => None,
@@ -198,13 +201,13 @@ impl History {
                 counts,
                 // Add one second, because a sample covers up to one second before its timestamp.
                 seconds: now.saturating_sub(from.max(series.first_seen)) + 1,
-                is_http: series.total.response_count() != 0,
+                is_http: series.total.is_http(),
                 idle_secs: Some(now.saturating_sub(series.last_seen)),
             }
         });
         let mut edges: BTreeMap<_, _> = edges.map(|report| (report.edge.clone(), report)).collect();
         for Sample { edge, counts, .. } in self.gauges.iter().filter(|it| wanted(&it.edge)) {
-            let is_http = self.edges.get(edge).is_some_and(|series| series.total.response_count() != 0);
+            let is_http = self.edges.get(edge).is_some_and(|series| series.total.is_http());
             let idle = || EdgeReport {
                 edge: edge.clone(),
                 counts: Counts::default(),
@@ -230,18 +233,17 @@ impl History {
         let mut minutes = BTreeMap::<_, Counts>::new();
         for (_, series) in self.edges.iter().filter(|(edge, _)| wanted(edge)) {
             for (start, counts) in series.periods.iter().filter(|(start, _)| start + HISTORY_SECS > now) {
-                let key = (start - start % MINUTE_SECS, series.total.response_count() != 0);
+                let key = (start - start % MINUTE_SECS, series.total.is_http());
                 minutes.entry(key).or_default().add(counts);
             }
         }
         minutes
     }
 
-    /// Returns the totals of the edges that had traffic in the last hour. Each caller's oldest edge comes first, then
-    /// each caller's second oldest, and so on. If the list is truncated, one caller cannot crowd out the others.
-    pub fn totals(&self, now: u64) -> Vec<(Edge, Counts)> {
-        let mut active: Vec<_> =
-            self.edges.iter().filter(|(_, it)| it.last_seen + HISTORY_SECS > now).collect();
+    /// Returns the totals of the edges that had traffic in the last `window` seconds. Each caller's oldest edge comes
+    /// first, then each caller's second oldest, and so on. If the list is truncated, no caller crowds out the others.
+    pub fn totals(&self, now: u64, window: u64) -> Vec<(Edge, Counts)> {
+        let mut active: Vec<_> = self.edges.iter().filter(|(_, it)| it.last_seen + window > now).collect();
         active.sort_by_key(|(_, series)| series.first_seen);
         let mut ranks = BTreeMap::<&Party, usize>::new();
         let mut ranked: Vec<_> = active
@@ -298,8 +300,10 @@ mod tests {
         history.record(START, opened("nightly", 5432));
         (1..=4200).for_each(|port| history.record(START + 1, opened("greedy", port)));
         history.record(START + 2, opened("late", 5432));
-        let first: Vec<_> =
-            history.totals(START + 2)[..3].iter().map(|(edge, _)| edge.caller.to_string()).collect();
+        let first: Vec<_> = history.totals(START + 2, HISTORY_SECS)[..3]
+            .iter()
+            .map(|(edge, _)| edge.caller.to_string())
+            .collect();
         assert_eq!(first, ["nightly", "greedy", "late"]);
         let dropped = |now, window| history.report(now, window, |_| true).dropped;
         assert_eq!(
@@ -330,7 +334,9 @@ mod tests {
         let later = START + 2 * HISTORY_SECS;
         assert_eq!(history.minutes(START + 70, |_| true).into_keys().collect::<Vec<_>>(), [(START, false)]);
         assert_eq!(history.report(START + 70, Some(60), |_| true).edges, []);
-        assert!(history.minutes(later, |_| true).is_empty() && history.totals(later).is_empty());
+        assert!(
+            history.minutes(later, |_| true).is_empty() && history.totals(later, HISTORY_SECS).is_empty()
+        );
         let report = history.report(later, None, |_| true);
         assert_eq!((report.observed_secs, report.edges[0].counts.opened), (2 * HISTORY_SECS, 1));
     }
@@ -347,6 +353,18 @@ mod tests {
         }
         assert_eq!(history.edges.len(), 1 + UNANSWERED_MAX + EXTERNAL_MAX);
         assert!(history.edges.contains_key(&opened("scanner", 5432).edge));
+    }
+
+    #[test]
+    fn methods_are_bounded_per_service() {
+        let mut history = History::new(START);
+        for (service, index) in [("quiet", 0)].into_iter().chain((0..500).map(|index| ("busy", index))) {
+            history.record(
+                START,
+                sample(service, Party::Method(format!("a.B/C{index}")), 0, opened("", 0).counts),
+            );
+        }
+        assert_eq!(history.edges.len(), 1 + METHODS_MAX);
     }
 
     #[test]

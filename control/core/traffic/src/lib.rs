@@ -33,12 +33,16 @@ use serde::{Deserialize, Serialize};
 
 pub use counts::{Counts, Histogram};
 pub use grpc::GrpcStatus;
-pub use history::{EDGES_MAX, EdgeReport, HISTORY_SECS, History, MINUTE_SECS, Report, VersionReport};
+pub use history::{
+    EDGES_MAX, EdgeReport, HISTORY_SECS, History, METHODS_MAX, MINUTE_SECS, Report, VersionReport,
+};
 
 /// Time without a response after which a request counts as waiting.
 pub const WAITING_AFTER: Duration = Duration::from_secs(2);
 /// Maximum length of a party's name in bytes. The name of an external destination can list eight DNS names.
 const NAME_MAX: usize = 2048;
+/// Maximum length of a method's name in bytes.
+const METHOD_NAME_MAX: usize = 256;
 
 /// One end of an [`Edge`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -58,6 +62,8 @@ pub enum Party {
     Task(String),
     /// The clients of a route of the gateway. The string is `HOST/[PATH]`, or `*/` for the fallback.
     Route(String),
+    /// An HTTP or gRPC method. An edge from a service to a method has the service's proxied requests with that method.
+    Method(String),
 }
 
 impl Party {
@@ -71,6 +77,7 @@ impl Party {
             Self::Other => "other",
             Self::Task(_) => "task",
             Self::Route(_) => "route",
+            Self::Method(_) => "method",
         }
     }
 
@@ -85,6 +92,8 @@ impl Party {
             Self::Service(name) => (name, b"-_"),
             Self::External(name) | Self::Task(name) => (name, b"-_.,"),
             Self::Route(name) => (name, b"-_.~*/"),
+            Self::Method(name) if name.len() > METHOD_NAME_MAX => return false,
+            Self::Method(name) => (name, b"-_./"),
             Self::Outside | Self::Container | Self::Other => return true,
         };
         (1..=NAME_MAX).contains(&name.len())
@@ -102,9 +111,11 @@ impl Party {
 impl fmt::Display for Party {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Service(name) | Self::External(name) | Self::Task(name) | Self::Route(name) => {
-                f.write_str(name)
-            }
+            Self::Service(name)
+            | Self::External(name)
+            | Self::Task(name)
+            | Self::Route(name)
+            | Self::Method(name) => f.write_str(name),
             _ => write!(f, "({})", self.kind()),
         }
     }

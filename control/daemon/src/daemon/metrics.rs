@@ -30,7 +30,7 @@ impl Daemon {
         let policy =
             self.dataplane().ok().and_then(|dataplane| dataplane.policy_counts().ok()).unwrap_or_default();
         let edges = match self.member().ok().and_then(|member| member.traffic.clone()) {
-            Some(recorder) => recorder.read(|recording| recording.history.totals(recording.now)).await,
+            Some(recorder) => recorder.read(|recording| recording.totals()).await,
             None => Vec::new(),
         };
         Metrics {

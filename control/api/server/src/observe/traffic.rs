@@ -8,7 +8,9 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -18,14 +20,14 @@ use axum::http::HeaderMap;
 use futures_util::{StreamExt, stream};
 use mesh_api::engine::service::NAMESPACE_LABEL;
 use mesh_api::map::{
-    EdgeRequests, EdgeTraffic, MapEdge, MapParty, ServiceMap, TrafficHistory, TrafficMinute,
+    EdgeRequests, EdgeTraffic, MapEdge, MapParty, MethodTraffic, ServiceMap, TrafficHistory, TrafficMinute,
 };
 use mesh_core::id::NodeId;
 use mesh_core::object::NodeState;
 use mesh_core::store::Store;
 use mesh_rpc::clock::now;
 use mesh_rpc::proto::Document;
-use mesh_traffic::{Counts, Edge, EdgeReport, HISTORY_SECS, MINUTE_SECS, Party, Report};
+use mesh_traffic::{Counts, Edge, EdgeReport, HISTORY_SECS, METHODS_MAX, MINUTE_SECS, Party, Report};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -38,6 +40,7 @@ use crate::http::extract::Params;
 use crate::http::owner::Owner;
 use crate::http::shares::Shares;
 
+const OTHER_METHODS: &str = "other";
 /// Maximum number of nodes that are queried concurrently.
 const CONCURRENCY: usize = 64;
 /// Timeout for fetching a node's traffic metrics. It is short, so that one hung node does not freeze a live view of the
@@ -72,6 +75,8 @@ pub struct NodeTraffic {
     report: Report,
     /// The traffic of each task, as edges from its service.
     tasks: Vec<EdgeReport>,
+    /// The proxied requests with each method, as edges from their service.
+    methods: Vec<EdgeReport>,
     /// The counts per minute. Each key holds the minute's start in Unix seconds, and whether the counts are for HTTP/1
     /// edges.
     minutes: Vec<((u64, bool), Counts)>,
@@ -90,7 +95,7 @@ pub(crate) async fn local(api: &ObserveApi, query: &Query) -> Result<NodeTraffic
 
 fn respond(
     query: &Query,
-    Recording { history, tasks, now, is_full, has_gauges }: &Recording<'_>,
+    Recording { history, tasks, methods, now, is_full, has_gauges }: &Recording<'_>,
 ) -> NodeTraffic {
     let mut response =
         NodeTraffic { is_full: *is_full, lacks_gauges: !*has_gauges, ..NodeTraffic::default() };
@@ -102,6 +107,7 @@ fn respond(
                 |edge: &Edge| services.iter().all(|it| has(it, &edge.caller) || has(it, &edge.target));
             response.report = history.report(*now, *window, is_wanted);
             response.tasks = tasks.report(*now, *window, is_wanted).edges;
+            response.methods = methods.report(*now, *window, is_wanted).edges;
         }
         Query::Minutes { caller, target, port } => {
             let is = |party: &Party, name: &str| name.is_empty() || party.to_string() == name;
@@ -141,14 +147,43 @@ pub(crate) async fn map(
     }
     let store = api.cluster.manager()?.read().await?;
     let services = selected_services(&store, params.text("service"), params.text("stack"))?;
-    let (responses, warnings) =
+    let (mut responses, warnings) =
         gather(&api, &Owner::of(&headers), &store, &Query::Edges { window, services: services.clone() })
             .await;
-    let reports = responses.iter().flat_map(|(_, node)| &node.tasks);
-    let (tasks, mut skews) = tasks::summarize(&store, services.as_ref(), reports, window, now());
+    let reports: Vec<_> = responses.iter_mut().flat_map(|(_, node)| take(&mut node.tasks)).collect();
+    let methods = merge_methods(responses.iter().flat_map(|(_, node)| &node.methods));
+    let is_complete = warnings.is_empty();
+    let map = merge(&store, responses, warnings);
+    let (tasks, mut skews) = tasks::summarize(&store, services.as_ref(), reports.iter(), window, now());
     // The traffic of a missing node could even out the shares.
-    skews.retain(|_| warnings.is_empty());
-    Ok(JsonResponse(ServiceMap { tasks, skews, ..merge(&store, responses, warnings) }))
+    skews.retain(|_| is_complete);
+    Ok(JsonResponse(ServiceMap { tasks, methods, skews, ..map }))
+}
+
+/// Adds up the nodes' requests by service and method. Beyond [`METHODS_MAX`], a service's rarest methods are combined.
+fn merge_methods<'a>(reports: impl Iterator<Item = &'a EdgeReport>) -> Vec<MethodTraffic> {
+    let mut services = BTreeMap::<_, BTreeMap<_, Counts>>::new();
+    for report in reports.filter(|it| it.edge.caller.is_valid() && it.edge.target.is_valid()) {
+        if let (Party::Service(service), Party::Method(method)) = (&report.edge.caller, &report.edge.target) {
+            services.entry(service).or_default().entry(method.as_str()).or_default().add(&report.counts);
+        }
+    }
+    let mut all = Vec::new();
+    for (service, mut methods) in services {
+        let mut other = methods.remove(OTHER_METHODS).unwrap_or_default();
+        let mut methods = Vec::from_iter(methods);
+        methods.sort_by_key(|(_, counts)| Reverse(counts.proxied));
+        methods.drain(methods.len().min(METHODS_MAX)..).for_each(|(_, counts)| other.add(&counts));
+        methods.push((OTHER_METHODS, other));
+        all.extend(methods.iter().filter(|(_, counts)| counts.is_http()).map(|(method, counts)| {
+            MethodTraffic {
+                service: service.clone(),
+                method: (*method).to_owned(),
+                outcomes: show_requests(counts),
+            }
+        }));
+    }
+    all
 }
 
 /// Returns the names of the services that `service` or `stack` selects, or `None` if both are empty. Fails if both are
@@ -183,7 +218,7 @@ fn selected_services(
 /// response.
 fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec<String>) -> ServiceMap {
     let observed_seconds = responses.iter().map(|(_, node)| node.report.observed_secs).min().unwrap_or(0);
-    let is_valid = |party: &Party| party.is_valid() && !matches!(party, Party::Task(_));
+    let is_valid = |party: &Party| party.is_valid() && !matches!(party, Party::Task(_) | Party::Method(_));
     let mut edges = BTreeMap::<Edge, EdgeReport>::new();
     for (hostname, NodeTraffic { is_full, lacks_gauges, report, .. }) in responses {
         if lacks_gauges {
@@ -222,11 +257,13 @@ fn merge(store: &Store, responses: Vec<(String, NodeTraffic)>, mut warnings: Vec
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a rate does not need more than 53 bits")]
-fn show_traffic(counts: &Counts, seconds: u64, is_http: bool, is_tcp: bool) -> EdgeTraffic {
-    let (total, failed) = counts.outcomes(is_http);
-    let nanos = |micros: u64| micros.saturating_mul(1000);
-    let requests = is_http.then(|| EdgeRequests {
+fn nanos(micros: u64) -> u64 {
+    micros.saturating_mul(1000)
+}
+
+fn show_requests(counts: &Counts) -> EdgeRequests {
+    let (total, failed) = counts.outcomes(true);
+    EdgeRequests {
         total,
         failed,
         responses: counts.responses.into(),
@@ -235,7 +272,16 @@ fn show_traffic(counts: &Counts, seconds: u64, is_http: bool, is_tcp: bool) -> E
         waiting: counts.waiting,
         p50: counts.latency.percentile(50).map(nanos),
         p99: counts.latency.percentile(99).map(nanos),
-    });
+        grpc: counts.grpc.iter().map(|(status, count)| (status.name().to_owned(), *count)).collect(),
+        proxied: counts.proxied,
+        retries: counts.retries,
+        ejections: counts.ejections,
+    }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "a rate does not need more than 53 bits")]
+fn show_traffic(counts: &Counts, seconds: u64, is_http: bool, is_tcp: bool) -> EdgeTraffic {
+    let (total, failed) = counts.outcomes(is_http);
     EdgeTraffic {
         seconds: seconds.max(1),
         idle_seconds: None,
@@ -251,7 +297,7 @@ fn show_traffic(counts: &Counts, seconds: u64, is_http: bool, is_tcp: bool) -> E
         handshake: nanos(counts.handshake_micros).checked_div(counts.opened).filter(|nanos| *nanos != 0),
         success_rate: (is_tcp && total != 0 && (is_http || failed != 0))
             .then(|| 1.0 - failed as f64 / total as f64),
-        requests,
+        requests: is_http.then(|| show_requests(counts)),
     }
 }
 
@@ -307,7 +353,7 @@ async fn gather(
         let response = response.map_err(|_| NodeError::TimedOut { limit: NODE_TIMEOUT })?;
         match decode(response.map_err(NodeError::Call)?.get_ref())? {
             NodeTraffic { is_disabled: true, .. } => Err(NodeError::TrafficMetricsOff),
-            traffic if traffic.report.edges.len() > mesh_traffic::EDGES_MAX => {
+            traffic if traffic.report.edges.len().max(traffic.methods.len()) > mesh_traffic::EDGES_MAX => {
                 Err(NodeError::InvalidResponse)
             }
             traffic => Ok(traffic),

@@ -13,7 +13,7 @@ use mesh_dataplane::{Counters, FlowTable, MapUsage, Traffic};
 use mesh_dns::limited::LimitedTask;
 use mesh_dns::stats::Stats;
 use mesh_raft::RaftStatus;
-use mesh_traffic::{Counts, Edge, Party};
+use mesh_traffic::{Counts, Edge, GrpcStatus, Party};
 use prometheus_client::metrics::histogram::Histogram;
 
 use super::{ClusterMetrics, Metrics, NodeMetrics, RaftMetrics};
@@ -145,7 +145,16 @@ fn full_metrics() -> Metrics {
                     Counts { opened: 2, responses, ..Counts::default() },
                 )
             })
-            .into(),
+            .into_iter()
+            .chain([Party::Service, Party::Task, Party::Method].map(|party| {
+                let (caller, target) = (Party::Service("web".to_owned()), party("x".to_owned()));
+                let grpc = [(GrpcStatus::INTERNAL, 3)].into();
+                (
+                    Edge { caller, target, port: 80, udp: false },
+                    Counts { grpc, retries: 2, proxied: 3, ..Counts::default() },
+                )
+            }))
+            .collect(),
     }
 }
 
@@ -168,6 +177,8 @@ fn output_follows_prometheus_text_format() {
         ("mesh_dns_questions_total{answer=\"kernel\"}", 7.0),
         ("mesh_dns_questions_total{answer=\"forwarded\"}", 5.0),
         ("mesh_limit_reached{resource=\"dns\",owner=\"task t1 of service web\"}", 1.0),
+        (r#"mesh_method_grpc_calls_total{target="web",method="x",status="INTERNAL"}"#, 3.0),
+        (r#"mesh_task_retries_total{target="web",task="x"}"#, 2.0),
         ("mesh_raft_term", 4.0),
         ("swarm_manager_nodes{state=\"ready\"}", 2.0),
         ("mesh_cluster_tasks{state=\"running\"}", 3.0),

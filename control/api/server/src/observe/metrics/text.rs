@@ -1,8 +1,9 @@
 //! Encodes the metrics in the Prometheus text format. Metrics that Swarm also exports keep Swarm's names (`swarm_…`).
 
+mod edges;
+
 use std::collections::BTreeMap;
 use std::fmt;
-use std::time::Duration;
 
 use mesh_core::engine_info::GatewayStatus;
 use mesh_core::object::{ScheduleStatus, TaskState};
@@ -12,14 +13,11 @@ use mesh_dataplane::{Counters, MapUsage};
 use mesh_dns::stats::Stats;
 use mesh_process::limits::ReachedLimit;
 use mesh_raft::RaftRole;
-use mesh_traffic::{Counts, Edge};
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{
-    DescriptorEncoder, EncodeLabelSet, EncodeMetric, NoLabelSet, prometheus_text,
-};
+use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric, prometheus_text};
+use prometheus_client::metrics::TypedMetric;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
-use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::Registry;
 
 use super::process::ProcessMetrics;
@@ -27,9 +25,6 @@ use super::values::{ClusterMetrics, Metrics, NodeMetrics, RaftMetrics};
 
 /// Maximum number of services that get a series in the `mesh_service_missing_tasks` metric.
 const LISTED_SERVICES_MAX: usize = 100;
-
-/// Maximum number of service map edges (caller, target and port) that a node exports. Each has up to 35 series.
-const EDGES_MAX: usize = 500;
 
 /// The key in [`Counters::paths`] that counts the DNS queries answered directly by the eBPF programs.
 const EBPF_DNS_PATH: &str = "dns-own-name";
@@ -57,7 +52,7 @@ impl Collector for Metrics {
             write_traffic(to, counters)?;
             write_map_usage(to, usage)?;
             write_policy(to, &self.policy)?;
-            write_edges(to, &self.edges)?;
+            edges::write(to, &self.edges)?;
         }
         write_dns(to, self.dataplane.as_ref().map(|(counters, _)| counters), self.dns.as_ref())?;
         write_reached_limits(to, &self.reached_limits)?;
@@ -138,94 +133,6 @@ fn write_policy(to: &mut Families<'_>, counts: &[PolicyCount]) -> fmt::Result {
         help,
         totals.into_iter().map(|(labels, count)| (labels, ConstCounter::new(count))),
     )
-}
-
-/// Returns the Prometheus labels that identify a service map edge, followed by `extra`.
-fn edge_labels(edge: &Edge, extra: Option<(&'static str, &str)>) -> Vec<(&'static str, String)> {
-    let own = [
-        ("caller", edge.caller.to_string()),
-        ("target", edge.target.to_string()),
-        ("port", edge.port.to_string()),
-        ("protocol", edge.protocol().to_owned()),
-    ];
-    own.into_iter().chain(extra.map(|(name, value)| (name, value.to_owned()))).collect()
-}
-
-/// Writes a counter family. For each edge, `values` returns `N` series, each as an optional extra label and a value.
-fn write_edge_counters<const N: usize>(
-    to: &mut Families<'_>,
-    (name, help): (&str, &str),
-    edges: &[&(Edge, Counts)],
-    values: impl Fn(&Counts) -> [(Option<(&'static str, &'static str)>, u64); N],
-) -> fmt::Result {
-    let series = edges.iter().flat_map(|(edge, counts)| {
-        values(counts).map(|(extra, value)| (edge_labels(edge, extra), ConstCounter::new(value)))
-    });
-    to.family(name, help, series)
-}
-
-/// Writes the metrics of the service map. Omits the series that do not apply to an edge, such as TCP resets for UDP.
-fn write_edges(to: &mut Families<'_>, edges: &[(Edge, Counts)]) -> fmt::Result {
-    let help = "Number of edges of the service map that have no series, because a node exports at most 500.";
-    to.one("mesh_edges_omitted", help, &ConstGauge::new(edges.len().saturating_sub(EDGES_MAX) as u64))?;
-    let edges: Vec<_> = edges.iter().take(EDGES_MAX).collect();
-    let metric =
-        ("mesh_edge_connections", "Number of connection attempts and UDP flows on an edge, by result.");
-    write_edge_counters(to, metric, &edges, |it| {
-        [("opened", it.opened), ("refused", it.refused), ("unanswered", it.unanswered), ("denied", it.denied)]
-            .map(|(result, count)| (Some(("result", result)), count))
-    })?;
-    let mut tcp: Vec<_> = edges.iter().copied().filter(|(edge, _)| edge.protocol() == "tcp").collect();
-    let metric =
-        ("mesh_edge_resets", "Number of established connections that the target of an edge has reset.");
-    write_edge_counters(to, metric, &tcp, |it| [(None, it.reset)])?;
-    let seconds = |micros| Duration::from_micros(micros).as_secs_f64();
-    let help = "Total duration of the TCP handshakes of an edge's opened connections, in seconds.";
-    let handshakes = tcp
-        .iter()
-        .map(|(edge, it)| (edge_labels(edge, None), ConstCounter::new(seconds(it.handshake_micros))));
-    to.family("mesh_edge_handshake_seconds", help, handshakes)?;
-    let metric = ("mesh_edge_bytes", "Number of payload bytes on an edge, including retransmissions.");
-    write_edge_counters(to, metric, &edges, |it| {
-        [(Some(("direction", "sent")), it.sent), (Some(("direction", "received")), it.received)]
-    })?;
-    let metric =
-        ("mesh_edge_retransmissions", "Number of retransmitted or reordered TCP segments on an edge.");
-    write_edge_counters(to, metric, &tcp, |it| [(None, it.retransmitted)])?;
-    tcp.retain(|(_, counts)| counts.response_count() != 0);
-    let metric = (
-        "mesh_edge_responses",
-        "Number of routed or plain HTTP/1 requests on an edge, by the status class of the response.",
-    );
-    write_edge_counters(to, metric, &tcp, |it| {
-        let [one, two, three, four, five] = it.responses;
-        [
-            ("1xx", one),
-            ("2xx", two),
-            ("3xx", three),
-            ("4xx", four),
-            ("5xx", five),
-            ("none", it.aborted.saturating_add(it.abandoned)),
-        ]
-        .map(|(class, count)| (Some(("class", class)), count))
-    })?;
-    let help = "Time from the end of a routed or plain HTTP/1 request to the first byte of its response, in seconds.";
-    let mut family =
-        to.0.encode_descriptor("mesh_edge_response_seconds", help, None, MetricType::Histogram)?;
-    for (edge, Counts { latency, latency_micros, .. }) in tcp {
-        // The bucket bounds are the powers of two from 256 µs to 17 s. The encoder expects non-cumulative counts.
-        let bounds = (8..=24).map(|power| (seconds(1 << power), 1 << power)).chain([(f64::MAX, u64::MAX)]);
-        let mut below = 0;
-        let bucket = |(bound, micros)| {
-            let previous = std::mem::replace(&mut below, latency.count_below(micros));
-            (bound, below - previous)
-        };
-        let buckets: Vec<_> = bounds.map(bucket).collect();
-        let labels = edge_labels(edge, None);
-        let mut series = family.encode_family(&labels)?;
-        series.encode_histogram::<NoLabelSet>(seconds(*latency_micros), latency.count(), &buckets, None)?;
-    }
-    Ok(())
 }
 
 fn write_process(to: &mut Families<'_>, process: &ProcessMetrics) -> fmt::Result {

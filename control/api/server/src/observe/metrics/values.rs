@@ -21,7 +21,7 @@ pub struct Metrics {
     pub dataplane: Option<(Counters, MapUsage)>,
     /// The counters of the network policies that the node enforces.
     pub policy: Vec<mesh_dataplane::policy::PolicyCount>,
-    /// The totals of the service map's edges, in the order of [`mesh_traffic::History::totals`].
+    /// The totals of the service map's edges, tasks and methods, each in the order of [`mesh_traffic::History::totals`].
     pub edges: Vec<(mesh_traffic::Edge, mesh_traffic::Counts)>,
     /// The DNS server's counters.
     pub dns: Option<Stats>,

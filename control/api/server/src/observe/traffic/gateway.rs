@@ -67,7 +67,8 @@ impl GatewayReader {
 /// Returns the counters and the gauges of each route and task. Skips invalid series, because the gateway is untrusted.
 fn samples(traffic: Vec<(Series, Counts)>) -> [Vec<Sample>; 2] {
     let mut sums = BTreeMap::<_, Counts>::new();
-    for (Series { service, route, port, task, client }, counts) in traffic {
+    for (Series { service, route, port, task, client }, mut counts) in traffic {
+        counts.mark_proxied();
         let mut add = |caller: Party, target: Party, port, version, client| {
             if caller.is_valid() && target.is_valid() && client <= CLIENT_GROUPS {
                 sums.entry((Edge { caller, target, port, udp: false }, version, client))

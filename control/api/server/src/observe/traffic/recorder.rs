@@ -9,7 +9,7 @@ use mesh_dataplane::EdgeReader;
 use mesh_dns::client::DnsControl;
 use mesh_dns::destinations::DestinationNames;
 use mesh_rpc::clock;
-use mesh_traffic::{Counts, Edge, History, Party, Sample};
+use mesh_traffic::{Counts, Edge, HISTORY_SECS, History, Party, Sample};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -27,6 +27,8 @@ const GAUGE_PAUSE_FACTOR: u32 = 20;
 /// Timeout for requests to the node's DNS server. After a timeout, external destinations are recorded by IP address
 /// instead of by name.
 const DNS_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for which an idle task keeps its metrics, in seconds. It is short, because every update replaces the tasks.
+const TASK_METRICS_SECS: u64 = 300;
 
 /// A handle to the node's traffic history. Clones share the history.
 #[derive(Clone)]
@@ -37,6 +39,8 @@ pub struct Recording<'a> {
     pub history: &'a History,
     /// The traffic of each task, as edges to a [`Party::Task`].
     pub tasks: &'a History,
+    /// The proxied requests with each method, as edges to a [`Party::Method`].
+    pub methods: &'a History,
     /// The current time in seconds since the Unix epoch, from the monotonic clock that timestamps the history.
     pub now: u64,
     /// Whether the BPF map of edges is full, so that new edges are not counted.
@@ -45,11 +49,23 @@ pub struct Recording<'a> {
     pub has_gauges: bool,
 }
 
+impl Recording<'_> {
+    /// Returns the totals for the metrics: the edges, and the tasks and methods that have had proxied requests.
+    pub fn totals(&self) -> Vec<(Edge, Counts)> {
+        let mut totals = self.history.totals(self.now, HISTORY_SECS);
+        let parts =
+            [self.tasks.totals(self.now, TASK_METRICS_SECS), self.methods.totals(self.now, HISTORY_SECS)];
+        totals.extend(parts.into_iter().flatten().filter(|(_, counts)| counts.proxied != 0));
+        totals
+    }
+}
+
 struct Recorder {
     reader: EdgeReader,
     gateway: GatewayReader,
     history: History,
     tasks: History,
+    methods: History,
     gauges_due: Instant,
     has_gauges: bool,
     /// The recorder's start time on the wall clock and on the monotonic clock. History timestamps add the elapsed
@@ -70,6 +86,7 @@ impl TrafficRecorder {
             gateway,
             history,
             tasks: History::new(started.0.as_secs()),
+            methods: History::new(started.0.as_secs()),
             gauges_due: started.1,
             has_gauges: false,
             started,
@@ -137,6 +154,7 @@ impl TrafficRecorder {
         query(Recording {
             history: &recorder.history,
             tasks: &recorder.tasks,
+            methods: &recorder.methods,
             now: recorder.now(),
             is_full: recorder.reader.is_full(),
             has_gauges: recorder.has_gauges,
@@ -158,7 +176,11 @@ impl Recorder {
         samples.extend(self.gateway.read().await);
         let now = self.now();
         for sample in samples {
-            let history = if is_of_task(&sample) { &mut self.tasks } else { &mut self.history };
+            let history = match sample.edge.target {
+                Party::Task(_) => &mut self.tasks,
+                Party::Method(_) => &mut self.methods,
+                _ => &mut self.history,
+            };
             history.record(now, sample);
         }
         self.sampled = Instant::now();

@@ -34,7 +34,7 @@ pub(super) fn summarize<'a>(
         let running = store.service_tasks(service.id).filter(|task| task.status.state == TaskState::Running);
         let running: Vec<_> =
             running.map(|task| (task, totals.remove(&task.name()).unwrap_or_default())).collect();
-        let is_http = running.iter().any(|(_, counts)| counts.response_count() != 0);
+        let is_http = running.iter().any(|(_, counts)| counts.is_http());
         let (canary, mut compared) = (service.canary(), Vec::new());
         for (task, counts) in running {
             let traffic = TaskTraffic {
@@ -45,6 +45,7 @@ pub(super) fn summarize<'a>(
                 server_errors: counts.responses[4],
                 opened: counts.opened,
                 open: counts.open,
+                outcomes: is_http.then(|| super::show_requests(&counts)),
             };
             let age = task.running_at.map_or(0, |at| now.since(at).as_secs());
             if age >= AGE_MIN && task.accepts_connections() && canary.is_none() {

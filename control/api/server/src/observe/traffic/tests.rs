@@ -56,3 +56,29 @@ fn uncounted_open_connections_cause_warning() {
     let map = merge(&Store::default(), vec![node], Vec::new());
     assert_eq!(map.warnings, ["node n2 has not counted its open connections yet"]);
 }
+
+#[test]
+fn rare_methods_are_combined_and_invalid_methods_dropped() {
+    let report = |name: String, proxied| {
+        let mut report = part(Party::Method(name), Counts { proxied, ..Counts::default() }, 1);
+        report.edge.caller = web();
+        report
+    };
+    let reports = (1..=83).map(|count| report(format!("a.B/C{count}"), count));
+    let reports: Vec<_> =
+        reports.chain(["other", "\u{1b}"].map(|name| report(name.to_owned(), 100))).collect();
+    let methods = merge_methods(reports.iter());
+    let ends = [0, METHODS_MAX].map(|at| (methods[at].method.as_str(), methods[at].outcomes.proxied));
+    assert_eq!((methods.len(), ends), (METHODS_MAX + 1, [("a.B/C83", 83), ("other", 106)]));
+    assert_eq!(merged(reports), []);
+}
+
+#[test]
+fn proxy_counts_are_encoded_only_if_used() {
+    let plain = serde_json::to_string(&Counts::default()).unwrap();
+    assert!(plain.ends_with(r#""waiting":0}"#), "{plain}");
+    let grpc = [(mesh_traffic::GrpcStatus::INTERNAL, 1)].into();
+    for counts in [Counts::default(), Counts { grpc, retries: 2, proxied: 1, ..Counts::default() }] {
+        assert_eq!(serde_json::from_str::<Counts>(&serde_json::to_string(&counts).unwrap()).unwrap(), counts);
+    }
+}

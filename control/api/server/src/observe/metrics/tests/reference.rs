@@ -14,7 +14,7 @@ meshd exports these metrics in the Prometheus text format at `/metrics`, on its 
 [Metrics and logs](../guides/metrics-and-logs.md) shows how to collect them.";
 
 /// The description of each metric label.
-const LABELS: [(&str, &str); 27] = [
+const LABELS: [(&str, &str); 30] = [
     ("action", "`deny` for rejected traffic, and `audit` for traffic that passed in audit mode."),
     (
         "answer",
@@ -42,6 +42,7 @@ const LABELS: [(&str, &str); 27] = [
     ("label", "The service label whose rules were violated, such as `mesh.allow`."),
     ("le", "The upper bound of a histogram bucket."),
     ("location", "`local` for tasks on this node, and `remote` for tasks on other nodes."),
+    ("method", "The HTTP method or gRPC method of proxied requests, or `other`."),
     ("node_id", "The ID of this node."),
     ("owner", "A client, task, service, user, node or volume, as `meshctl doctor` names it."),
     ("path", "A [packet path](drop-reasons.md#path-counters)."),
@@ -62,6 +63,7 @@ const LABELS: [(&str, &str); 27] = [
     ),
     ("service", "The name of a service. A service has no sample while its value is zero."),
     ("state", "The state of a task or a node."),
+    ("status", "A gRPC status, such as `OK` or `UNAVAILABLE`."),
     ("swarm_id", "The ID of the cluster."),
     (
         "table",
@@ -72,6 +74,7 @@ const LABELS: [(&str, &str); 27] = [
         "target",
         "A service, the DNS names or the address of an external destination, `(container)` or `(other)`.",
     ),
+    ("task", "A task that has received proxied requests from this node in the last 5 minutes."),
     ("version", "The version of meshd."),
     ("volume", "The name of a volume."),
 ];
@@ -124,7 +127,10 @@ fn metrics_reference_page_is_current() {
     }
     // Check that this test has produced every metric that `text.rs` defines. Some metrics are exported only under
     // certain conditions, and could otherwise be missing from the reference page.
-    for name in include_str!("../text.rs").split('"') {
+    for name in concat!(include_str!("../text.rs"), include_str!("../text/edges.rs"))
+        .replace("{subject}", "task")
+        .split('"')
+    {
         let is_metric = ["mesh_", "swarm_", "process_"].iter().any(|prefix| name.starts_with(prefix));
         let is_listed = listed.contains(name) || listed.contains(&format!("{name}_total"));
         let is_label = LABELS.iter().any(|(label, _)| *label == name);
