@@ -12,7 +12,7 @@ PREFIX ?= /usr/local
 PACKAGING := control/daemon/packaging
 # The demo and the test programs need root for namespaces, BPF and cgroups. Cargo itself runs as the calling user,
 # so that the files in target/ are not owned by root.
-SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOME,RUSTUP_HOME,XDG_CACHE_HOME,MESH_BIN,MESH_OTHER_BIN,MESH_DEBIAN_MIRROR,MESH_LONG,MESH_RUNTIME,MESH_LAB_XDP,MESH_LAB_ENCRYPTION,MESH_LAB_TMPFS,MESH_INGRESS_REPLY,SEED,SEEDS)
+SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOME,RUSTUP_HOME,XDG_CACHE_HOME,MESH_BIN,MESH_OTHER_BIN,MESH_DEBIAN_MIRROR,MESH_LONG,MESH_RUNTIME,MESH_LAB_XDP,MESH_LAB_ENCRYPTION,MESH_LAB_TMPFS,MESH_INGRESS_REPLY,SEED,SEEDS,SOAK_MINUTES)
 RUNNER := CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER
 
 TOOLS := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mesh/tools
@@ -120,7 +120,7 @@ NETWORK_TESTS := doctor:: egress:: encryption:: ingress:: interfaces:: isolation
 test-full: export MESH_LONG := 1
 test-full: export MESH_LAB_TMPFS := false
 test-full: export NEXTEST_PROFILE := full
-test-full: test test-upgrade test-clients test-traffic test-encryption test-gateway test-dashboard ## run `test` and `test-lab` with all repetitions, `test-upgrade`, `test-clients`, `test-traffic`, `test-encryption`, `test-gateway`, `test-dashboard`, and the lab tests on Docker, with XDP and with direct replies (takes hours)
+test-full: test test-upgrade test-clients test-traffic test-encryption test-gateway test-requests test-dashboard ## run `test` and `test-lab` with all repetitions, `test-upgrade`, `test-clients`, `test-traffic`, `test-encryption`, `test-gateway`, `test-requests`, `test-dashboard`, and the lab tests on Docker, with XDP and with direct replies (takes hours)
 	@echo '==> running the lab tests on the Docker runtime'
 	@MESH_RUNTIME=docker $(AS_ROOT) $(TEST) --test lab
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored compose_directories::
@@ -160,6 +160,20 @@ test-gateway: root ## test the gateway with pebble, Chromium, testssl.sh, Caddy 
 	@.ci/setup gateway
 	@cargo build $(WORKSPACE) --bins --test lab --test gateway
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test gateway --test lab -- --ignored --nocapture gateway_
+
+.PHONY: test-requests
+test-requests: export MESH_LAB_TMPFS ?= true
+test-requests: root ## test the request proxy with the Python and Node.js gRPC libraries, and under updates and kills
+	@.ci/setup requests
+	@cargo build $(WORKSPACE) --bins --test lab
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture grpc:: requests::
+
+.PHONY: test-soak
+test-soak: export MESH_LAB_TMPFS ?= true
+test-soak: root ## run the example stack for SOAK_MINUTES (60) with a fault every minute, and look for leaks and lost writes
+	@.ci/setup requests
+	@cargo build $(WORKSPACE) --bins --test lab
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture soak::
 
 .PHONY: test-dashboard
 test-dashboard: export MESH_LAB_TMPFS ?= true

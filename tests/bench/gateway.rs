@@ -52,32 +52,45 @@ const OTHERS: [(&str, &str, &str); 3] = [
     ),
 ];
 
-/// A running proxy. Dropping the value stops the process, unless it is the gateway.
-struct Proxy {
-    name: &'static str,
-    netns: Netns,
-    port: u16,
-    pid: i32,
-    child: Option<Child>,
+/// A child process, which is killed on drop.
+pub struct Process(Child);
+
+impl Process {
+    pub fn start(netns: &Netns, folder: &Path, line: &str) -> Result<Self, BenchError> {
+        let mut command = command(line);
+        command.current_dir(folder).env("HOME", folder).stdout(Stdio::null()).stderr(Stdio::null());
+        Ok(Self(netns.run(|| command.spawn())?.map_err(|error| format!("cannot run {line}: {error}"))?))
+    }
+
+    pub fn pid(&self) -> i32 {
+        self.0.id().cast_signed()
+    }
 }
 
-impl Drop for Proxy {
+impl Drop for Process {
     fn drop(&mut self) {
-        if let Some(child) = &mut self.child {
-            let _ = (child.kill(), child.wait());
-        }
+        let _ = (self.0.kill(), self.0.wait());
     }
+}
+
+/// A running proxy.
+pub struct Proxy {
+    pub name: &'static str,
+    /// The network namespace in which h2load runs.
+    pub netns: Netns,
+    /// The arguments with which h2load reaches the proxy.
+    pub target: String,
+    pub pid: i32,
+    pub _process: Option<Process>,
 }
 
 impl Proxy {
     /// Sends `requests` requests, and returns the CPU time per request in microseconds. Fails unless all succeed.
     fn cpu_per_request(&self, options: &str, requests: u32) -> Result<f64, BenchError> {
-        let Self { name, port, .. } = self;
+        let Self { name, target, .. } = self;
         let cpu = || clock_getcpuclockid(Pid::from_raw(self.pid))?.now().map(Duration::from);
         let before = cpu()?;
-        let line = format!(
-            "h2load {options} -N 30 -n {requests} --connect-to 127.0.0.1:{port} https://web.test:{port}/"
-        );
+        let line = format!("h2load {options} -N 30 -n {requests} {target}");
         let report = output(&self.netns, &line)?;
         if !report.contains(&format!("status codes: {requests} 2xx")) {
             return Err(format!("{name} did not serve all requests: {report}").into());
@@ -103,6 +116,18 @@ fn node_netns(lab: &Lab) -> Result<Netns, BenchError> {
     Ok(Netns::open(Path::new(&format!("/proc/{}/ns/net", lab.pid(1)?)))?)
 }
 
+/// Opens the network namespace of a task or a helper on n1.
+pub fn netns_of(lab: &Lab, name: &str) -> Result<Netns, BenchError> {
+    Ok(Netns::open(Path::new(&format!("/proc/{}/root/run/mesh/netns/{name}", lab.pid(1)?)))?)
+}
+
+/// Waits for the helper `name` on n1, and returns its process ID.
+pub fn helper_pid(lab: &Lab, name: &str) -> Result<i32, BenchError> {
+    let path = format!("/proc/{}/root/run/mesh/{name}.sock", lab.pid(1)?);
+    let control = wait(name, || Ok(UnixStream::connect(&path).ok()))?;
+    Ok(getsockopt(&control, sockopt::PeerCredentials)?.pid())
+}
+
 /// Starts the gateway and those of the [`OTHERS`] that are installed, with their files in `folder`.
 fn start_proxies(lab: &Lab, folder: &Path) -> Result<Vec<Proxy>, BenchError> {
     let made = rcgen::generate_simple_self_signed(["web.test".to_owned()])?;
@@ -111,23 +136,23 @@ fn start_proxies(lab: &Lab, folder: &Path) -> Result<Vec<Proxy>, BenchError> {
         1,
         &["service", "create", "--name", "web", "--label", "mesh.https=web.test:80", "mesh/whoami:1"],
     )?;
-    let run = format!("/proc/{}/root/run/mesh", lab.pid(1)?);
-    let netns = |name: &str| Netns::open(&Path::new(&run).join("netns").join(name));
     let tasks = lab.client(1)?.get("/tasks")?.json()?;
-    let shown =
-        output(&netns(tasks[0]["ID"].as_str().unwrap_or_default())?, "ip -br -4 address show gateway0")?;
+    let shown = output(
+        &netns_of(lab, tasks[0]["ID"].as_str().unwrap_or_default())?,
+        "ip -br -4 address show gateway0",
+    )?;
     let task = shown.split([' ', '/']).find(|it| it.contains('.')).ok_or("the task has no gateway0")?;
-    let control = wait("the gateway", || Ok(UnixStream::connect(format!("{run}/gateway.sock")).ok()))?;
-    let pid = getsockopt(&control, sockopt::PeerCredentials)?.pid();
-    let mut proxies = vec![Proxy { name: "mesh", netns: node_netns(lab)?, port: 443, pid, child: None }];
+    let target = |port| format!("--connect-to 127.0.0.1:{port} https://web.test:{port}/");
+    let pid = helper_pid(lab, "gateway")?;
+    let mut proxies =
+        vec![Proxy { name: "mesh", netns: node_netns(lab)?, target: target(443), pid, _process: None }];
     for ((name, line, settings), port) in OTHERS.into_iter().zip(444_u16..) {
         let fill = |text: &str| text.replace("PORT", &port.to_string()).replace("TASK", task);
         fs::write(folder.join(fill("PORT.yml")), fill(settings))?;
-        let (mut command, netns) = (command(&fill(line)), netns("mesh-gateway")?);
-        command.current_dir(folder).env("HOME", folder).stdout(Stdio::null()).stderr(Stdio::null());
-        match netns.run(|| command.spawn())? {
-            Ok(child) => {
-                proxies.push(Proxy { name, netns, port, pid: child.id().cast_signed(), child: Some(child) });
+        let netns = netns_of(lab, "mesh-gateway")?;
+        match Process::start(&netns, folder, &fill(line)) {
+            Ok(it) => {
+                proxies.push(Proxy { name, netns, target: target(port), pid: it.pid(), _process: Some(it) });
             }
             Err(error) => println!("skipping {name}: {error}"),
         }
@@ -135,17 +160,26 @@ fn start_proxies(lab: &Lab, folder: &Path) -> Result<Vec<Proxy>, BenchError> {
     Ok(proxies)
 }
 
-/// Measures each proxy's memory after its first request, and its CPU time per HTTPS request.
 pub fn versus_other_proxies(rows: &mut Vec<Row>) -> Result<(), BenchError> {
-    output(&Netns::current()?, "h2load --version")?;
     let (lab, folder) = (Lab::up(1, 1)?, tempfile::tempdir()?);
-    let proxies = start_proxies(&lab, folder.path())?;
+    compare(rows, &start_proxies(&lab, folder.path())?, "HTTPS request", ("Traefik", 0.5))
+}
+
+/// Measures each proxy's memory after its first request, and its CPU time per request. The target of the first proxy is
+/// `factor` times the CPU time of `rival`.
+pub fn compare(
+    rows: &mut Vec<Row>,
+    proxies: &[Proxy],
+    kind: &str,
+    (rival, factor): (&str, f64),
+) -> Result<(), BenchError> {
+    output(&Netns::current()?, "h2load --version")?;
     let others = |values: &[f64]| {
         let shown = proxies.iter().zip(values).skip(1).map(|(it, value)| format!("{} {value:.0}", it.name));
         shown.collect::<Vec<_>>().join(", ")
     };
     let mut idle = Vec::new();
-    for proxy in &proxies {
+    for proxy in proxies {
         wait(&format!("{} to serve a request", proxy.name), || Ok(proxy.cpu_per_request("", 1).ok()))?;
         idle.push(memory(proxy.pid)? * 1.048_576);
     }
@@ -156,11 +190,9 @@ pub fn versus_other_proxies(rows: &mut Vec<Row>) -> Result<(), BenchError> {
             samples[index].push(proxy.cpu_per_request(&format!("{LOAD} {option}"), REQUESTS)?);
         }
         let cpu: Vec<_> = samples.into_iter().map(|it| median_f64(it.into_iter())).collect();
-        let label = format!("CPU per HTTPS request, {protocol}");
-        rows.push(match proxies.iter().position(|it| it.name == "Traefik") {
-            Some(traefik) => {
-                Row::new(&label, &others(&cpu), cpu[0], "µs", Target::AtMost(cpu[traefik] / 2.0))
-            }
+        let label = format!("CPU per {kind}, {protocol}");
+        rows.push(match proxies.iter().position(|it| it.name == rival) {
+            Some(index) => Row::new(&label, &others(&cpu), cpu[0], "µs", Target::AtMost(cpu[index] * factor)),
             None => Row::without_target(&label, &others(&cpu), cpu[0], "µs"),
         });
     }

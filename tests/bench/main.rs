@@ -16,6 +16,7 @@ mod load;
 mod packets;
 mod peers;
 mod policy;
+mod requests;
 mod schedule;
 mod services;
 mod swarm;
@@ -58,7 +59,7 @@ type BenchError = Box<dyn Error + Send + Sync>;
 /// of results.
 type Part = (&'static str, &'static str, fn(&mut Vec<Row>) -> Result<(), BenchError>);
 
-const PARTS: [Part; 20] = [
+const PARTS: [Part; 21] = [
     ("dataplane: throughput vs plain routing", "others (× without mesh)", traffic::versus_routing),
     ("dataplane: foreign traffic", "", traffic::foreign),
     ("dataplane: traffic metrics", "", traffic::metrics),
@@ -77,8 +78,9 @@ const PARTS: [Part; 20] = [
     ("task lifecycle vs Docker Swarm", "Swarm", swarm::versus_swarm),
     ("DNS: server with 1,000 names", "others", dns_servers::versus_other_servers),
     ("DNS: lookups from a task", "DNS server", dns_lookups::from_a_task),
-    ("gateway: HTTPS requests", "others", gateway::versus_other_proxies),
+    ("gateway: HTTPS load", "others", gateway::versus_other_proxies),
     ("gateway: route changes on three nodes", "", gateway::route_changes),
+    ("requests between services", "others", requests::versus_haproxy),
 ];
 
 fn main() {

@@ -30,8 +30,8 @@ const DOCKER_PY_OVERLAY_TESTS: [&str; 4] = [
     "test_create_network_with_labels_wrong_type",
 ];
 
-/// Returns the directory in which `.ci/setup clients` has installed the client library `name`.
-fn library_dir(name: &str) -> PathBuf {
+/// Returns the directory in which `.ci/setup` has installed the client library `name`.
+pub fn library_dir(name: &str) -> PathBuf {
     let home = || Path::new(&std::env::var_os("HOME").unwrap()).join(".cache");
     std::env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from).join("mesh/tools").join(name)
 }

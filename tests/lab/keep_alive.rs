@@ -5,7 +5,7 @@ use std::net::{SocketAddr, SocketAddrV4, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::traffic::IO_TIMEOUT;
+use crate::traffic::{IO_TIMEOUT, WhoamiReply, parse};
 
 /// The results of one keep-alive client.
 #[derive(Debug, Default)]
@@ -21,8 +21,8 @@ pub struct KeepAliveResults {
 
 /// The result of reading from a connection.
 enum Received {
-    /// An HTTP response. Holds the ID of the task that sent it, and whether it has the header `Connection: close`.
-    Response(String, bool),
+    /// An HTTP response. Holds its body, and whether it has the header `Connection: close`.
+    Response(WhoamiReply, bool),
     /// The end of the stream.
     Fin,
 }
@@ -55,9 +55,9 @@ fn connection(
     while !stop.load(Ordering::Relaxed) {
         write!(stream, "GET / HTTP/1.1\r\nHost: {to}\r\n\r\n")?;
         let last = match receive(&mut stream)? {
-            Received::Response(by, last) => {
+            Received::Response(reply, last) => {
                 seen.answers += 1;
-                *task = by;
+                task.clone_from(&reply["task"]);
                 last
             }
             Received::Fin => {
@@ -82,13 +82,20 @@ fn connection(
     Ok(())
 }
 
-/// Sends one request on `stream` and leaves the connection open. Returns whether the response had the status 200.
-pub fn succeeds(stream: &mut TcpStream) -> io::Result<bool> {
+/// Sends one request on `stream` and leaves the connection open. Fails unless the status is 200.
+pub fn whoami_on(stream: &mut TcpStream) -> io::Result<WhoamiReply> {
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n")?;
-    match receive(stream) {
-        Ok(Received::Response(..)) => Ok(true),
-        Ok(Received::Fin) => Err(ErrorKind::UnexpectedEof.into()),
+    match receive(stream)? {
+        Received::Response(reply, _) => Ok(reply),
+        Received::Fin => Err(ErrorKind::UnexpectedEof.into()),
+    }
+}
+
+/// Sends one request on `stream` and leaves the connection open. Returns whether the response had the status 200.
+pub fn succeeds(stream: &mut TcpStream) -> io::Result<bool> {
+    match whoami_on(stream) {
+        Ok(_) => Ok(true),
         Err(error) if error.kind() == ErrorKind::InvalidData => Ok(false),
         Err(error) => Err(error),
     }
@@ -129,9 +136,8 @@ fn parse_response(text: &str) -> io::Result<Option<Received>> {
     if body.len() < length {
         return Ok(None);
     }
-    let task = body.lines().find_map(|line| line.strip_prefix("task="));
-    match task.filter(|_| head.starts_with("HTTP/1.1 200")) {
-        Some(task) => Ok(Some(Received::Response(task.to_owned(), header("connection") == Some("close")))),
+    match Some(parse(body)).filter(|reply| reply.contains_key("task") && head.starts_with("HTTP/1.1 200")) {
+        Some(reply) => Ok(Some(Received::Response(reply, header("connection") == Some("close")))),
         None => Err(io::Error::new(ErrorKind::InvalidData, format!("unexpected response {text:?}"))),
     }
 }

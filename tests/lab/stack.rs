@@ -74,14 +74,15 @@ fn listen(lab: &Lab) -> Notified {
 }
 
 fn handle_webhook(mut stream: TcpStream, notified: &Notified) {
-    let mut lines = BufReader::new(&stream).lines().map(Result::unwrap);
+    stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
     // Return if the connection closes without a request. This can happen when the example shop's `worker` service is
     // stopped while it calls the webhook.
     let Some(first) = lines.next() else { return };
     let orders = first.strip_prefix("GET /?orders=").and_then(|rest| rest.split_once(' ')).unwrap().0;
     notified.lock().unwrap().extend(orders.split(',').map(|order| order.parse::<u64>().unwrap()));
     lines.find(String::is_empty);
-    stream.write_all(b"HTTP/1.0 204 No Content\r\n\r\n").unwrap();
+    let _ = stream.write_all(b"HTTP/1.0 204 No Content\r\n\r\n");
 }
 
 impl Shop {
@@ -98,7 +99,7 @@ impl Shop {
 
     /// Deploys the example stack in `lab`, which must have three nodes, with the commands from the documentation.
     ///
-    /// `recipes` is [`RECIPES`] or empty.
+    /// `recipes` is empty, or adds a Compose file as [`RECIPES`] does.
     pub fn deployed(lab: Lab, recipes: &str) -> Self {
         let commands: Vec<_> = documented_commands().iter().map(|it| it.replace(RECIPES, recipes)).collect();
         Self::open(lab, &commands[deployment(&commands)])
@@ -207,9 +208,12 @@ impl Shop {
         assert_eq!(connected, USED_PAIRS);
     }
 
+    pub fn sql(&self, sql: &str) -> String {
+        self.lab.ctl(&["exec", "shop_db.1", "psql", "-U", "postgres", "-Atc", sql]).ok()
+    }
+
     pub fn query_database(&self, sql: &str) -> u64 {
-        let answer = self.lab.ctl(&["exec", "shop_db.1", "psql", "-U", "postgres", "-Atc", sql]).ok();
-        answer.trim().parse().unwrap()
+        self.sql(sql).trim().parse().unwrap()
     }
 }
 

@@ -13,7 +13,7 @@ pub const IO_TIMEOUT: Duration = Duration::from_secs(2);
 /// The `key=value` lines of a response from the whoami server.
 pub type WhoamiReply = BTreeMap<String, String>;
 
-fn parse(body: &str) -> WhoamiReply {
+pub fn parse(body: &str) -> WhoamiReply {
     body.lines()
         .filter_map(|line| line.split_once('='))
         .map(|(key, value)| (key.to_owned(), value.to_owned()))

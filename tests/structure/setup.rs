@@ -124,6 +124,14 @@ fn docker_client_is_installed_only_when_missing() {
 }
 
 #[test]
+fn grpc_libraries_are_installed_for_request_tests() {
+    let machine = Machine::with_apt(&[]).with_nightly_and_linker().with_commands(TEST_TOOLS);
+    let run = machine.with_commands("docker npm openssl").setup("requests");
+    assert_eq!(run.installed(), ["nodejs", "python3-grpcio", "bpftool"]);
+    assert!(run.calls.contains("@grpc/grpc-js@1."), "{run:#?}");
+}
+
+#[test]
 fn nextest_is_built_once_if_missing() {
     for mode in ["check", "tests"] {
         let machine = Machine::with_apt(&[]).with_nightly_and_linker();
