@@ -2,37 +2,50 @@
 
 mod balance;
 mod caller;
+pub(crate) mod grpc;
 pub(crate) mod headers;
+mod health;
+mod members;
+mod meter;
 mod pool;
+mod profile;
+mod record;
 mod tls;
 mod upload;
+mod upstream;
 
 use std::error::Error as _;
+use std::future::pending;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use hyper::Response;
 use hyper::body::Incoming;
+use hyper::header::UPGRADE;
 use hyper::http::request::Parts;
-use mesh_route::BackendProtocol;
+use hyper::{Response, Version};
+use mesh_route::{BackendProtocol, Prefix, RequestPath};
+use mesh_traffic::GrpcStatus;
 use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep_until};
 
-pub use self::balance::{Backend, Role};
-pub(crate) use self::balance::{Balancer, Method};
-pub(crate) use self::caller::Caller;
+pub(crate) use self::balance::Balancer;
+pub(crate) use self::caller::{Alias, Caller, Client};
+use self::health::Outcome;
+pub(crate) use self::meter::Meter;
+pub use self::meter::Subscription;
 pub(crate) use self::pool::{Lease, Task};
+pub(crate) use self::profile::Profile;
+pub(crate) use self::record::Record;
 pub(crate) use self::upload::{Upload, UploadError};
+pub use self::upstream::{Backend, Canary, Method, Role, Upstream};
 use crate::lock;
 
-/// Maximum number of tasks that are tried for one request.
-const ATTEMPTS_MAX: usize = 3;
 /// Maximum size of a message's headers, and of each buffer of a connection or stream, in bytes.
 pub(crate) const BUFFER_MAX: u32 = 64 << 10;
 /// The HTTP/2 flow control window of each stream, in bytes. It allows 20 MB/s at a round-trip time of 25 ms.
 pub(crate) const STREAM_WINDOW: u32 = 512 << 10;
-/// Maximum number of concurrent streams on an HTTP/2 connection (RFC 9113, section 6.5.2).
-pub(crate) const STREAMS_MAX: u32 = 128;
 
 /// The reason why a request got no response from a task.
 #[derive(Debug, thiserror::Error)]
@@ -45,6 +58,10 @@ pub(crate) enum Error {
     Gone,
     #[error("the task did not send a valid response: {0}")]
     Exchange(#[from] hyper::Error),
+    #[error("the task has not responded within the service's mesh.timeout")]
+    Timeout,
+    #[error("the call's deadline has passed")]
+    Deadline,
     #[error(transparent)]
     Upload(#[from] UploadError),
 }
@@ -59,7 +76,17 @@ impl Error {
         match self {
             Self::NoTask | Self::Connect(_) => true,
             Self::Exchange(error) => error.source().and_then(|it| it.downcast_ref()).is_some_and(is_refusal),
-            Self::Gone | Self::Upload(_) => false,
+            Self::Gone | Self::Timeout | Self::Deadline | Self::Upload(_) => false,
+        }
+    }
+
+    pub fn grpc_status(&self) -> GrpcStatus {
+        match self {
+            Self::NoTask | Self::Connect(_) | Self::Gone => GrpcStatus::UNAVAILABLE,
+            Self::Exchange(error) => grpc::status_of_error(error),
+            Self::Timeout | Self::Deadline => GrpcStatus::DEADLINE_EXCEEDED,
+            Self::Upload(UploadError::TooLarge) => GrpcStatus::RESOURCE_EXHAUSTED,
+            Self::Upload(_) => GrpcStatus::CANCELLED,
         }
     }
 }
@@ -68,6 +95,8 @@ impl Error {
 #[derive(Clone, Copy)]
 pub(crate) struct Target<'a> {
     pub caller: &'a Caller,
+    /// The source of the connections in the request proxy, which is [transparent](Profile::is_transparent).
+    pub alias: Option<&'a Alias>,
     pub port: u16,
     pub protocol: BackendProtocol,
     pub client: IpAddr,
@@ -80,66 +109,141 @@ pub(crate) struct Target<'a> {
 
 impl<'a> Target<'a> {
     pub fn new(caller: &'a Caller, client: IpAddr, port: u16) -> Self {
-        Self { caller, port, protocol: BackendProtocol::Http, client, sticky: None, isolates_body: false }
+        Self {
+            caller,
+            alias: None,
+            port,
+            protocol: BackendProtocol::Http,
+            client,
+            sticky: None,
+            isolates_body: false,
+        }
+    }
+
+    /// Returns whether the task receives the request in HTTP/2.
+    fn uses_http2(&self, head: &Parts) -> bool {
+        if self.alias.is_some() {
+            return head.version == Version::HTTP_2;
+        }
+        (self.protocol == BackendProtocol::H2c || grpc::is_call(head)) && !head.headers.contains_key(UPGRADE)
     }
 }
 
-/// An event of a request's first attempt.
-pub(crate) enum Attempt<'a> {
-    Started(&'a Arc<Task>),
-    Failed(&'a Error),
-    /// The attempt has failed in a way that the client can provoke from any task.
-    Provoked,
+/// Sends a request whose hop-by-hop headers have been [removed](headers::prepare_request). The caller must keep the lease
+/// until it has read the response's body. Fails with the error of the last attempt, or when a timeout expires.
+pub(crate) async fn send(
+    balancer: &Arc<Balancer>,
+    target: Target<'_>,
+    head: &mut Parts,
+    upload: &Upload,
+    record: &mut Record,
+) -> Result<(Response<Incoming>, Lease), Error> {
+    let (options, started, deadline) = (balancer.options.load_full(), record.started, record.deadline);
+    let is_opted_in = is_listed(&options.retry, head.uri.path());
+    tokio::select! {
+        biased;
+        () = async { sleep_until(deadline.unwrap_or(started)).await }, if deadline.is_some() => Err(Error::Deadline),
+        sent = try_tasks(balancer, target, head, upload, record, is_opted_in) => sent,
+        () = time_out(options.timeout, started, upload) => Err(Error::Timeout),
+    }
 }
 
-/// Sends a request whose hop-by-hop headers have been [removed](headers::prepare_request). The caller must keep the lease
-/// until it has read the response's body. Fails with the error of the last attempt.
-pub(crate) async fn send(
-    balancer: &Balancer,
-    target: Target<'_>,
-    head: &Parts,
-    upload: &Upload,
-    mut observe: impl FnMut(Attempt<'_>),
-) -> Result<(Response<Incoming>, Lease), Error> {
-    let (mut task, mut tried) = (balancer.choose(target, &[]).ok_or(Error::NoTask)?, Vec::new());
-    observe(Attempt::Started(&task));
-    let assumes_grpc = target.protocol != BackendProtocol::H2c && headers::is_grpc(head);
-    loop {
-        let error = match task.exchange(target, head, upload).await {
-            Ok(response) => {
-                if assumes_grpc {
-                    lock(&balancer.grpc_ports).insert(target.port);
-                }
-                return Ok(response);
-            }
-            Err(error) => upload.error().map_or(error, Error::Upload),
-        };
-        if tried.is_empty() {
-            let is_provoked = matches!(error, Error::Upload(_))
-                || (assumes_grpc && !lock(&balancer.grpc_ports).contains(&target.port));
-            observe(if is_provoked { Attempt::Provoked } else { Attempt::Failed(&error) });
+/// Returns whether `path` is under one of `prefixes`, both literally and after normalisation.
+fn is_listed(prefixes: &[Prefix], path: &str) -> bool {
+    prefixes
+        .iter()
+        .filter(|prefix| prefix.strip(path).is_some())
+        .any(|prefix| path.parse::<RequestPath>().is_ok_and(|path| prefix.strip(path.as_str()).is_some()))
+}
+
+/// Completes once the client has been waiting for the task for `limit`.
+async fn time_out(limit: Option<Duration>, started: Instant, upload: &Upload) {
+    while let Some(end) = limit.and_then(|limit| upload.idle_since(started).checked_add(limit)) {
+        if end <= Instant::now() {
+            return;
         }
-        tried.push(task.id);
-        let is_safe = error.is_unprocessed() || head.method.is_idempotent();
-        if !is_safe || tried.len() == ATTEMPTS_MAX || !upload.rewind() {
-            return Err(error);
+        sleep_until(end).await;
+    }
+    pending().await
+}
+
+/// Makes the attempts of a request. `is_opted_in` is set if `mesh.retry` covers the request.
+async fn try_tasks(
+    balancer: &Arc<Balancer>,
+    target: Target<'_>,
+    head: &mut Parts,
+    upload: &Upload,
+    record: &mut Record,
+    is_opted_in: bool,
+) -> Result<(Response<Incoming>, Lease), Error> {
+    let is_repeatable = is_opted_in || head.method.is_idempotent();
+    let is_other_version = target.uses_http2(head) != (target.protocol == BackendProtocol::H2c);
+    let (mut attempt, mut tried) = (balancer.attempt(target, &[], false).ok_or(Error::NoTask)?, Vec::new());
+    loop {
+        let task = Arc::clone(&attempt.task);
+        record.begin(attempt);
+        let result = task.exchange(target, head, upload, is_repeatable).await;
+        let result = result.map_err(|error| upload.error().map_or(error, Error::Upload));
+        let is_safe = match &result {
+            Ok((response, lease)) => {
+                if is_other_version {
+                    lock(&balancer.dual_ports).insert(target.port);
+                }
+                if lease.is_fresh && tried.is_empty() {
+                    record.count(|counts| counts.opened += 1);
+                }
+                record.learn_method(response.headers());
+                record.respond(response);
+                is_opted_in && record.outcome() == Outcome::Unavailable
+            }
+            Err(error) => {
+                if matches!(error, Error::Upload(_))
+                    || (is_other_version && !lock(&balancer.dual_ports).contains(&target.port))
+                {
+                    record.blame_client();
+                } else {
+                    record.fail(error);
+                }
+                is_repeatable || error.is_unprocessed()
+            }
+        };
+        if !is_safe || !upload.can_rewind() {
+            return result;
         }
         // The only task gets a second attempt, because it may just have closed a pooled connection.
-        let again = (tried.len() == 1 && matches!(error, Error::Exchange(_))).then_some(task);
-        task = balancer.choose(target, &tried).or(again).ok_or(error)?;
+        let may_repeat = tried.is_empty() && matches!(result, Ok(_) | Err(Error::Exchange(_)));
+        tried.push(task.id);
+        match balancer.attempt(target, &tried, may_repeat).filter(|_| upload.rewind()) {
+            Some(next) => attempt = next,
+            None => return result,
+        }
+        if let Some(deadline) = record.deadline {
+            grpc::set_timeout(&mut head.headers, deadline - Instant::now());
+        }
     }
 }
 
 /// Opens a TCP connection to one of the tasks. Returns `None` if no attempt succeeds.
-pub(crate) async fn connect(balancer: &Balancer, target: Target<'_>) -> Option<(TcpStream, Arc<Task>)> {
+pub(crate) async fn connect(
+    balancer: &Arc<Balancer>,
+    target: Target<'_>,
+    record: &mut Record,
+) -> Option<(TcpStream, Arc<Task>)> {
     let mut tried = Vec::new();
-    while tried.len() < ATTEMPTS_MAX {
-        let task = balancer.choose(target, &tried)?;
-        if let Ok(stream) = task.connect(target.port).await {
-            return Some((stream, task));
+    while let Some(attempt) = balancer.attempt(target, &tried, false) {
+        let task = Arc::clone(&attempt.task);
+        record.begin(attempt);
+        match task.connect(target).await {
+            Ok(stream) => {
+                record.judge(Outcome::Success);
+                record.conclude(|counts| counts.opened += 1);
+                return Some((stream, task));
+            }
+            Err(error) => record.fail(&error.into()),
         }
         tried.push(task.id);
     }
+    record.fail(&Error::NoTask);
     None
 }
 

@@ -1,54 +1,43 @@
 //! The gateway, which serves the routes of all services to clients outside the cluster.
 //!
 //! ```text
-//! connection -> request -> forwarded, auth -> crate::forward -> response
-//! PROXY, TLS    routes     access rules       a task            options, counts
+//! connection -> request -> forwarded, auth -> crate::forward -> compress
+//! PROXY, TLS    routes     access rules       a task
 //! ```
 
 mod auth;
 pub mod client;
-mod clients;
+mod compress;
 mod connection;
 mod forwarded;
-mod meter;
 pub mod protocol;
 mod request;
-mod response;
 mod routes;
 pub mod server;
 mod sockets;
 mod tls;
 
 use std::net::Ipv4Addr;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use mesh_abi::addressing::TASK_CLIENT;
 use mesh_helper::server::Drain;
 use tokio::net::TcpListener;
-use tokio::time::sleep;
 
-use self::clients::Clients;
-use self::meter::Meter;
-use self::protocol::{Report, Status, Update};
+use self::protocol::{Status, Update};
 use self::routes::Routes;
+use crate::forward::{Profile, Subscription};
 use crate::lock;
-
-/// Maximum time for which a replaced gateway keeps serving its connections.
-pub const DRAIN_LIMIT: Duration = Duration::from_secs(30);
-/// Interval between checks of the memory in use, and the delay after a failed `accept`.
-const TICK: Duration = Duration::from_millis(50);
+use crate::report::{Measurements, Query};
+use crate::serve::Shared;
 
 /// The state that all connections share.
 pub struct Gateway {
     routes: Arc<ArcSwap<Routes>>,
     /// The lock that orders the updates of `routes`.
     configuring: Mutex<()>,
-    clients: Arc<Clients>,
-    meter: Arc<Meter>,
-    is_draining: AtomicBool,
+    shared: Shared,
 }
 
 impl Gateway {
@@ -57,9 +46,7 @@ impl Gateway {
         Arc::new(Self {
             routes: Arc::default(),
             configuring: Mutex::default(),
-            clients: Clients::new().into(),
-            meter: Arc::default(),
-            is_draining: false.into(),
+            shared: Shared::new(Profile::GATEWAY),
         })
     }
 
@@ -71,9 +58,8 @@ impl Gateway {
         routes.status()
     }
 
-    /// Returns the activity since the previous call.
-    pub fn report(&self) -> Report {
-        Report { traffic: self.meter.take(), limited: self.clients.take_limited() }
+    pub fn measure(&self, query: Query, subscription: &mut Subscription) -> Measurements {
+        self.shared.measure(query, subscription, |client| Some(client.to_string()))
     }
 
     /// Accepts connections until `drain` starts. Each connection holds a clone of `drain` until it has closed.
@@ -84,17 +70,11 @@ impl Gateway {
         };
         let work =
             async { tokio::join!(self.accept(http, None, &drain), self.accept(https, Some(tls), &drain)) };
-        tokio::spawn(Arc::clone(&self).maintain());
-        // A task would wait behind the very flood that it has to stop.
-        let clients = Arc::downgrade(&self.clients);
-        std::thread::spawn(move || {
-            while let Some(clients) = clients.upgrade() {
-                clients.enforce_capacity();
-                std::thread::sleep(TICK);
-            }
+        let routes = Arc::clone(&self.routes);
+        self.shared.maintain(move || {
+            routes.load().services.values().for_each(|it| it.balancer.close_idle_connections())
         });
         drain.until_stopped(work).await;
-        self.is_draining.store(true, Ordering::Relaxed);
     }
 
     async fn accept(
@@ -104,29 +84,12 @@ impl Gateway {
         drain: &Drain,
     ) {
         loop {
-            match listener.accept().await {
-                Ok((stream, peer)) => {
-                    // A task that calls its own node counts as that node, as it does on all other nodes.
-                    let is_task = peer.ip().to_canonical() == Ipv4Addr::from(TASK_CLIENT.get());
-                    let peer = if is_task { stream.local_addr().unwrap_or(peer) } else { peer };
-                    let permit = self.clients.admit(peer.ip().to_canonical(), drain.clone());
-                    tokio::spawn(connection::serve(Arc::clone(self), stream, permit, tls.clone()));
-                }
-                Err(error) if error.kind() == std::io::ErrorKind::ConnectionAborted => {}
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection; closing those of the busiest clients");
-                    self.clients.shed(1);
-                    sleep(TICK).await;
-                }
-            }
-        }
-    }
-
-    async fn maintain(self: Arc<Self>) {
-        loop {
-            sleep(Duration::from_secs(1)).await;
-            self.clients.age();
-            self.routes.load().services.values().for_each(|it| it.balancer.close_idle_connections());
+            let (stream, peer) = self.shared.accept(&listener).await;
+            // A task that calls its own node counts as that node, as it does on all other nodes.
+            let is_task = peer.ip().to_canonical() == Ipv4Addr::from(TASK_CLIENT.get());
+            let peer = if is_task { stream.local_addr().unwrap_or(peer) } else { peer };
+            let permit = self.shared.clients.admit(peer.ip().to_canonical(), drain.clone());
+            tokio::spawn(connection::serve(Arc::clone(self), stream, permit, tls.clone()));
         }
     }
 }

@@ -1,11 +1,16 @@
 //! Proxies HTTP requests to tasks.
 //!
-//! [`forward`] balances, pools and retries, and knows nothing about routes or certificates. [`gateway`] accepts clients
-//! from outside the cluster and applies the routes. hyper and rustls do all parsing. `docs/concepts/gateway.md` describes
-//! the behaviour.
+//! The [`gateway`] accepts clients from outside the cluster and applies the routes. The [`request_proxy`] accepts the
+//! node's own tasks. They are separate processes that share `serve`, which faces the clients, and [`forward`], which
+//! balances, pools and retries. hyper and rustls do all parsing. `docs/concepts/gateway.md` and `docs/guides/requests.md`
+//! describe the behaviour.
 
 pub mod forward;
 pub mod gateway;
+pub mod report;
+pub mod request_proxy;
+mod serve;
+mod table;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

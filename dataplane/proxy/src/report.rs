@@ -7,7 +7,7 @@ use mesh_helper::{Error, Helper};
 use mesh_traffic::{Counts, GrpcStatus};
 use minicbor::{Decode, Encode};
 
-/// Maximum number of gRPC methods of one service that a proxy counts separately.
+/// Maximum number of gRPC methods of one [`Edge`] that a proxy counts separately.
 pub const METHODS_MAX: usize = 32;
 /// The name under which all further methods are counted.
 pub const OTHER_METHODS: &str = "other";
@@ -104,7 +104,7 @@ pub struct Events {
 }
 
 /// A request for measurements.
-#[derive(Debug, Encode, Decode)]
+#[derive(Debug, Clone, Copy, Encode, Decode)]
 pub enum Query {
     #[n(0)]
     Report,

@@ -1,25 +1,55 @@
-//! Attributes the memory of HTTP/2 connections to the client connection that they serve.
+//! The origins of requests, which own the connections to the tasks.
 //!
-//! Flow control does not bound that memory. A queued DATA frame keeps its whole read buffer alive, and a peer can fill the
-//! rest of the buffer with frames that are ignored.
+//! Flow control does not bound the memory of HTTP/2 connections. A queued DATA frame keeps its whole read buffer alive, and
+//! a peer can fill the rest of the buffer with frames that are ignored. A [`Caller`] therefore counts the bytes read.
 
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
+use bytes::Bytes;
 use tokio::io::AsyncRead;
 use tokio_util::io::InspectReader;
+use tokio_util::sync::CancellationToken;
 
-/// A client's connection. Clones share the backlog.
+/// Size below which the data of a frame is copied out of its read buffer, in bytes.
+const SMALL_FRAME: usize = 8 << 10;
+
+/// The sender of a request, as users know it.
+#[derive(Clone)]
+pub(crate) enum Client {
+    Outside(IpAddr),
+    /// The task with this name.
+    Task(Arc<str>),
+}
+
+impl fmt::Display for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Outside(address) => address.fmt(f),
+            Self::Task(name) => name.fmt(f),
+        }
+    }
+}
+
+/// A client's connection. Clones share the state.
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub id: u64,
+    /// The signal that closes the connection, and the connections to tasks that it owns.
+    pub closed: CancellationToken,
+    /// A reference of which each upload holds a weak copy while the client may be ahead of the task.
+    pub(super) unread_uploads: Arc<()>,
+    /// Each metered stream holds a weak reference.
     backlog: Arc<AtomicUsize>,
 }
 
 impl Caller {
     pub fn new() -> Self {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
-        Self { id: NEXT_ID.fetch_add(1, Relaxed), backlog: Arc::default() }
+        let (closed, unread_uploads, backlog) = Default::default();
+        Self { id: NEXT_ID.fetch_add(1, Relaxed), closed, unread_uploads, backlog }
     }
 
     /// Returns the number of bytes that were read and not released. It is an upper bound of the buffered data.
@@ -27,16 +57,47 @@ impl Caller {
         self.backlog.load(Relaxed)
     }
 
+    /// Returns the number of metered streams.
+    pub fn connections(&self) -> usize {
+        Arc::weak_count(&self.backlog)
+    }
+
+    pub fn has_unread_uploads(&self) -> bool {
+        Arc::weak_count(&self.unread_uploads) > 0
+    }
+
     /// Records that `bytes` of a metered stream were forwarded or dropped.
     pub fn release(&self, bytes: usize) {
         self.backlog.update(Relaxed, Relaxed, |backlog| backlog.saturating_sub(bytes));
     }
 
+    /// Releases the data of a frame. The result keeps little more than its own size alive.
+    pub fn release_frame(&self, data: Bytes) -> Bytes {
+        self.release(data.len());
+        if data.len() < SMALL_FRAME { Bytes::copy_from_slice(&data) } else { data }
+    }
+
     /// Returns a stream that adds all bytes that it reads to the backlog.
     pub fn meter<S: AsyncRead>(&self, stream: S) -> InspectReader<S, impl FnMut(&[u8]) + use<S>> {
-        let backlog = Arc::clone(&self.backlog);
+        let backlog = Arc::downgrade(&self.backlog);
         InspectReader::new(stream, move |data| {
-            backlog.fetch_add(data.len(), Relaxed);
+            if let Some(backlog) = backlog.upgrade() {
+                backlog.fetch_add(data.len(), Relaxed);
+            }
         })
+    }
+}
+
+/// The source address with which the request proxy connects on behalf of a task. The task's connections share it.
+///
+/// Dropping the alias closes its HTTP/1 connections. After the task's removal, the backends could no longer be notified.
+pub(crate) struct Alias {
+    pub address: Ipv4Addr,
+    pub owner: Caller,
+}
+
+impl Drop for Alias {
+    fn drop(&mut self) {
+        self.owner.closed.cancel();
     }
 }

@@ -2,8 +2,8 @@
 
 use hyper::body::Body;
 use hyper::header::{
-    AUTHORIZATION, AsHeaderName, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, HOST, HeaderName,
-    HeaderValue, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
+    AUTHORIZATION, AsHeaderName, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderName, HeaderValue,
+    TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, Scheme};
@@ -44,12 +44,6 @@ pub fn remove_if(headers: &mut HeaderMap, is_unwanted: impl Fn(&str) -> bool) {
     }
 }
 
-/// Returns whether the request is a gRPC call. gRPC-Web is ordinary HTTP.
-pub fn is_grpc(head: &Parts) -> bool {
-    let rest = head.headers.get(CONTENT_TYPE).and_then(|it| it.as_bytes().strip_prefix(b"application/grpc"));
-    head.version == Version::HTTP_2 && rest.is_some_and(|rest| !rest.starts_with(b"-"))
-}
-
 /// Returns whether the message has a transfer coding that hyper does not decode.
 pub fn has_unknown_coding(headers: &HeaderMap) -> bool {
     list(headers, TRANSFER_ENCODING)
@@ -88,7 +82,9 @@ pub fn prepare_request(head: &mut Parts, upload: &Upload) {
     let accepts_trailers = has_token(headers, TE, "trailers");
     remove_hop_by_hop(headers, upgrades);
     headers.remove(EXPECT);
-    headers.remove(TRAILER);
+    if !upload.has_trailers() {
+        headers.remove(TRAILER);
+    }
     if accepts_trailers {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
@@ -125,6 +121,11 @@ fn request(head: &Parts, body: UploadBody) -> Request<UploadBody> {
 
 pub(super) fn http1(head: &Parts, body: UploadBody, is_reusable: bool) -> Request<UploadBody> {
     let mut request = request(head, body);
+    // The extensions hold the case of the header names.
+    request.extensions_mut().clone_from(&head.extensions);
+    if head.version == Version::HTTP_10 && !head.headers.contains_key(HOST) {
+        *request.version_mut() = Version::HTTP_10;
+    }
     // Without this header, hyper drops the body of a GET.
     if request.body().size_hint().exact().is_none() {
         request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
@@ -136,6 +137,9 @@ pub(super) fn http1(head: &Parts, body: UploadBody, is_reusable: bool) -> Reques
 }
 
 pub(super) fn http2(head: &Parts, body: UploadBody, is_tls: bool) -> Request<UploadBody> {
+    if head.uri.authority().is_some() {
+        return request(head, body);
+    }
     let (mut request, mut uri) = (request(head, body), head.uri.clone().into_parts());
     (uri.scheme, uri.authority) =
         (Some(if is_tls { Scheme::HTTPS } else { Scheme::HTTP }), host(&head.headers));

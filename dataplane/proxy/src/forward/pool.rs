@@ -11,21 +11,21 @@ use std::time::Duration;
 use hyper::Response;
 use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
-use hyper::header::UPGRADE;
 use hyper::http::request::Parts;
 use hyper::rt::Executor as _;
 use hyper_util::rt::TokioIo;
 use mesh_route::BackendProtocol;
+use nix::sys::socket::{setsockopt, sockopt};
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::upload::{Upload, UploadBody};
-use super::{BUFFER_MAX, Backend, Caller, Error, Role, STREAM_WINDOW, STREAMS_MAX, Target, headers, tls};
+use super::{BUFFER_MAX, Backend, Caller, Error, Role, STREAM_WINDOW, Target, grpc, headers, tls};
 use crate::lock;
 
 /// Maximum time for the TCP handshake, and for the TLS handshake. It allows for two lost SYN segments.
@@ -33,6 +33,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 /// Time for which a connection is reused. A request that meets the server's own idle timeout cannot safely be repeated,
 /// and those timeouts start at one second.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(750);
+/// Time for which a gRPC connection is reused. gRPC servers announce the end of a connection, which makes a retry safe.
+const GRPC_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time that a request waits for an HTTP/2 connection that another request is opening.
+const SHARING_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum number of concurrent streams on an HTTP/2 connection.
+const STREAMS_MAX: usize = 128;
+/// The flow control window of an HTTP/2 connection, in bytes. h2 derives its limit for queued small frames from it.
+const CONNECTION_WINDOW: u32 = 1024 * STREAM_WINDOW;
+/// Maximum number of cancelled streams whose late frames are ignored. h2 counts other late frames as an attack.
+const RESET_STREAMS_MAX: usize = 4096;
 /// Time for which the connections to a removed task stay open, in case its node was only briefly unreachable.
 const REMOVAL_GRACE: Duration = Duration::from_secs(5);
 /// Time that an unused connection gets to send its last frames.
@@ -48,17 +58,30 @@ pub(crate) struct Task {
     /// `None` once the task has been removed.
     role: watch::Sender<Option<Role>>,
     in_flight: AtomicUsize,
-    /// The reusable connections, each with the time of its last use.
-    pool: Mutex<HashMap<Key, Vec<(Sender, Instant)>>>,
+    pool: Mutex<HashMap<Key, Connections>>,
+}
+
+#[derive(Default)]
+struct Connections {
+    /// The reusable connections, each with the end of its reuse.
+    reusable: Vec<(Sender, Instant)>,
+    /// The lock that keeps a burst of requests from opening an HTTP/2 connection each.
+    opening: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The properties that requests must have in common to share a connection.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Key {
     port: u16,
-    /// The caller of an HTTP/2 connection. A caller could make the server close a connection that others are using.
-    http2: Option<u64>,
+    /// The ID of the [`owner`].
+    owner: Option<u64>,
+    is_http2: bool,
     tls: Option<ServerName<'static>>,
+}
+
+/// Returns the only user of a connection. A caller could make the server close an HTTP/2 connection that others are using.
+fn owner(target: Target<'_>, is_http2: bool) -> Option<&Caller> {
+    if is_http2 { Some(target.caller) } else { target.alias.map(|alias| &alias.owner) }
 }
 
 /// A handle to a connection, which closes when its last handle is dropped.
@@ -76,10 +99,16 @@ enum Protocol {
 struct Shared {
     /// Maximum number of concurrent requests.
     limit: AtomicUsize,
-    _closes: DropGuard,
+    closes: DropGuard,
 }
 
 impl Sender {
+    /// Returns another handle to an HTTP/2 connection.
+    fn share(&self) -> Option<Self> {
+        let Protocol::Http2(sender) = &self.protocol else { return None };
+        Some(Self { protocol: Protocol::Http2(sender.clone()), shared: Arc::clone(&self.shared) })
+    }
+
     fn is_ready(&self) -> bool {
         Arc::strong_count(&self.shared) <= self.shared.limit.load(Relaxed)
             && match &self.protocol {
@@ -102,8 +131,8 @@ pub(crate) struct Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         self.task.in_flight.fetch_sub(1, Relaxed);
-        if let Some((sender, (key, used))) = self.sender.take().zip(self.reuse.take()) {
-            self.task.put(key, sender, used);
+        if let Some((sender, (key, expiry))) = self.sender.take().zip(self.reuse.take()) {
+            self.task.put(key, sender, expiry);
         }
     }
 }
@@ -138,9 +167,10 @@ impl Task {
     }
 
     pub(super) fn close_idle_connections(&self) {
-        lock(&self.pool).retain(|_, connections| {
-            connections.retain(|(_, used)| used.elapsed() < IDLE_TIMEOUT);
-            !connections.is_empty()
+        let now = Instant::now();
+        lock(&self.pool).retain(|_, Connections { reusable, opening }| {
+            reusable.retain(|(sender, expiry)| now < *expiry && !sender.shared.closes.token().is_cancelled());
+            !reusable.is_empty() || Arc::strong_count(opening) > 1
         });
     }
 
@@ -163,35 +193,31 @@ impl Task {
         }
     }
 
-    /// Sends one request. The task's removal ends the wait at once if another task could take over the request.
+    /// Sends one request. The task's removal ends the wait at once if the request `is_repeatable` on another task.
     pub(super) async fn exchange(
         self: &Arc<Self>,
         target: Target<'_>,
         head: &Parts,
         upload: &Upload,
+        is_repeatable: bool,
     ) -> Result<(Response<Incoming>, Lease), Error> {
-        let is_http2 = (target.protocol == BackendProtocol::H2c || headers::is_grpc(head))
-            && !head.headers.contains_key(UPGRADE);
+        let is_http2 = target.uses_http2(head);
+        let idle_timeout = if grpc::is_call(head) { GRPC_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
         let key = Key {
             port: target.port,
-            http2: is_http2.then_some(target.caller.id),
+            owner: owner(target, is_http2).map(|it| it.id),
+            is_http2,
             tls: (target.protocol == BackendProtocol::Https)
                 .then(|| tls::server_name(head).unwrap_or(self.address.into())),
         };
         self.in_flight.fetch_add(1, Relaxed);
         let mut lease = Lease { task: Arc::clone(self), is_fresh: false, sender: None, reuse: None };
         loop {
-            let mut sender = if let Some(pooled) = self.take(&key) {
-                pooled
-            } else {
-                lease.is_fresh = true;
-                Box::pin(self.open(&key, target.caller)).await?
+            let mut sender;
+            (sender, lease.is_fresh) = match self.take(&key, idle_timeout) {
+                Some(pooled) => (pooled, false),
+                None => Box::pin(self.share_or_open(&key, target, idle_timeout)).await?,
             };
-            if let Protocol::Http2(http2) = &sender.protocol {
-                let copy =
-                    Sender { protocol: Protocol::Http2(http2.clone()), shared: Arc::clone(&sender.shared) };
-                self.put(key.clone(), copy, Instant::now());
-            }
             let is_reusable = !is_http2 && !headers::taints_connection(head, upload, target.isolates_body);
             let response = async {
                 match &mut sender.protocol {
@@ -206,12 +232,13 @@ impl Task {
             let response = tokio::select! {
                 biased;
                 response = response => response,
-                () = self.removed(), if head.method.is_idempotent() => return Err(Error::Gone),
+                () = self.removed(), if is_repeatable => return Err(Error::Gone),
             };
             match response {
                 Ok(response) => {
                     // The server's idle timer can start now, although a slow client reads the body much later.
-                    lease.reuse = (is_reusable && upload.is_complete()).then(|| (key, Instant::now()));
+                    lease.reuse =
+                        (is_reusable && upload.is_complete()).then(|| (key, Instant::now() + idle_timeout));
                     lease.sender = Some(sender);
                     return Ok((response, lease));
                 }
@@ -222,38 +249,64 @@ impl Task {
         }
     }
 
-    fn take(&self, key: &Key) -> Option<Sender> {
-        let mut pool = lock(&self.pool);
-        let connections = pool.get_mut(key)?;
-        let index = connections
-            .iter()
-            .rposition(|(sender, used)| sender.is_ready() && used.elapsed() < IDLE_TIMEOUT)?;
-        Some(connections.remove(index).0)
+    fn take(&self, key: &Key, idle_timeout: Duration) -> Option<Sender> {
+        let (mut pool, now) = (lock(&self.pool), Instant::now());
+        let connections = &mut pool.get_mut(key)?.reusable;
+        let index = connections.iter().rposition(|(sender, expiry)| now < *expiry && sender.is_ready())?;
+        connections[index].1 = now + idle_timeout;
+        connections[index].0.share().or_else(|| Some(connections.remove(index).0))
     }
 
-    fn put(&self, key: Key, sender: Sender, used: Instant) {
+    fn put(&self, key: Key, sender: Sender, expiry: Instant) {
         let mut pool = lock(&self.pool);
         if self.is_serving() {
-            pool.entry(key).or_default().push((sender, used));
+            pool.entry(key).or_default().reusable.push((sender, expiry));
         }
     }
 
-    pub(super) async fn connect(&self, port: u16) -> io::Result<TcpStream> {
-        let stream = tokio::select! {
-            stream = timeout(CONNECT_TIMEOUT, TcpStream::connect((self.address, port))) => stream??,
-            () = self.removed() => return Err(ErrorKind::HostUnreachable.into()),
-        };
-        stream.set_nodelay(true)?;
-        Ok(stream)
+    pub(super) async fn connect(&self, target: Target<'_>) -> io::Result<TcpStream> {
+        let socket = if self.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.set_nodelay(true)?;
+        if let Some(alias) = target.alias {
+            socket.set_keepalive(true)?;
+            setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
+            socket.bind((alias.address, 0).into())?;
+        }
+        tokio::select! {
+            stream = timeout(CONNECT_TIMEOUT, socket.connect((self.address, target.port).into())) => stream?,
+            () = self.removed() => Err(ErrorKind::HostUnreachable.into()),
+        }
     }
 
-    async fn open(self: &Arc<Self>, key: &Key, caller: &Caller) -> io::Result<Sender> {
-        let (stream, is_http2) = (self.connect(key.port).await?, key.http2.is_some());
+    /// Returns a connection, and whether it was opened for this request.
+    async fn share_or_open(
+        self: &Arc<Self>,
+        key: &Key,
+        target: Target<'_>,
+        idle_timeout: Duration,
+    ) -> io::Result<(Sender, bool)> {
+        if !key.is_http2 {
+            return Ok((self.open(key, target).await?, true));
+        }
+        let opening = Arc::clone(&lock(&self.pool).entry(key.clone()).or_default().opening);
+        let _turn = timeout(SHARING_TIMEOUT, opening.lock()).await;
+        if let Some(shared) = self.take(key, idle_timeout) {
+            return Ok((shared, false));
+        }
+        let sender = self.open(key, target).await?;
+        if let Some(copy) = sender.share() {
+            self.put(key.clone(), copy, Instant::now() + idle_timeout);
+        }
+        Ok((sender, true))
+    }
+
+    async fn open(self: &Arc<Self>, key: &Key, target: Target<'_>) -> io::Result<Sender> {
+        let stream = self.connect(target).await?;
         let sender = if let Some(name) = &key.tls {
-            let stream = timeout(CONNECT_TIMEOUT, tls::connect(stream, name.clone(), is_http2)).await??;
-            self.handshake(Box::new(stream), is_http2, caller).await
+            let stream = timeout(CONNECT_TIMEOUT, tls::connect(stream, name.clone(), key.is_http2)).await??;
+            self.handshake(Box::new(stream), key.is_http2, target).await
         } else {
-            self.handshake(stream, is_http2, caller).await
+            self.handshake(stream, key.is_http2, target).await
         };
         sender.map_err(io::Error::other)
     }
@@ -262,14 +315,16 @@ impl Task {
         self: &Arc<Self>,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         is_http2: bool,
-        caller: &Caller,
+        target: Target<'_>,
     ) -> hyper::Result<Sender> {
-        let executor = Executor { task: Arc::clone(self), unused: CancellationToken::new() };
-        let shared = Arc::new(Shared { limit: 1.into(), _closes: executor.unused.clone().drop_guard() });
+        let unused = owner(target, is_http2).map(|it| it.closed.child_token()).unwrap_or_default();
+        let executor = Executor { task: Arc::clone(self), unused };
+        let shared = Arc::new(Shared { limit: 1.into(), closes: executor.unused.clone().drop_guard() });
         if !is_http2 {
             let mut builder = http1::Builder::new();
             let (sender, connection) = builder
                 .title_case_headers(true)
+                .preserve_header_case(target.alias.is_some())
                 .max_buf_size(BUFFER_MAX as usize)
                 .handshake(TokioIo::new(stream))
                 .await?;
@@ -278,15 +333,17 @@ impl Task {
         }
         let (sender, mut connection) = http2::Builder::new(executor.clone())
             .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(STREAM_WINDOW * STREAMS_MAX)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .max_concurrent_reset_streams(RESET_STREAMS_MAX)
             .max_send_buf_size(BUFFER_MAX as usize)
             .max_header_list_size(BUFFER_MAX)
-            .handshake(TokioIo::new(caller.meter(stream)))
+            .handshake(TokioIo::new(target.caller.meter(stream)))
             .await?;
+        shared.limit.store(connection.current_max_send_streams(), Relaxed);
         let weak = Arc::downgrade(&shared);
         executor.execute(std::future::poll_fn(move |context| {
             if let Some(shared) = weak.upgrade() {
-                shared.limit.store(connection.current_max_send_streams().min(STREAMS_MAX as usize), Relaxed);
+                shared.limit.store(connection.current_max_send_streams().min(STREAMS_MAX), Relaxed);
             }
             Pin::new(&mut connection).poll(context)
         }));

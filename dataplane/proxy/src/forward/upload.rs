@@ -1,22 +1,22 @@
 //! The body of a request. It is streamed, and a copy of a small body is kept for retries.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use hyper::Version;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::EXPECT;
 use hyper::http::request::Parts;
-use tokio::time::{Sleep, sleep, timeout};
+use hyper::{HeaderMap, Version};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
-use super::{BUFFER_MAX, Caller, headers};
+use super::{BUFFER_MAX, Caller, Profile, grpc};
 use crate::lock;
 
-/// Maximum time that a client may pause in a body. It does not apply to gRPC streams.
+/// Maximum time that a client may pause in a body. It applies neither to gRPC streams nor in the request proxy.
 const STALL_TIMEOUT: Duration = Duration::from_mins(1);
 /// Time for which the rest of an unwanted HTTP/1 body is discarded. Closing a connection with unread data resets it, and
 /// the client would lose the response (RFC 9112, section 9.6).
@@ -33,7 +33,7 @@ pub(crate) enum UploadError {
     Broken,
 }
 
-/// The body of a client's request. The default is empty. Trailers are dropped, because they could forge any header.
+/// The body of a client's request. The default is empty. The gateway drops trailers, because they could forge any header.
 #[derive(Clone, Default)]
 pub(crate) struct Upload(Option<Arc<Mutex<Source>>>);
 
@@ -49,14 +49,21 @@ struct Source {
     /// The number of the only attempt that may read.
     attempt: u8,
     error: Option<UploadError>,
+    /// The trailers, or `None` if they are dropped.
+    trailers: Option<HeaderMap>,
+    /// The time at which the latest frame was first sent.
+    progress: Instant,
+    /// See [`Caller::unread_uploads`].
+    unread: Option<Weak<()>>,
+    /// The timer that runs while the task waits for the client.
     stall: Option<Pin<Box<Sleep>>>,
-    is_grpc: bool,
+    may_stall: bool,
     is_http2: bool,
     expects_continue: bool,
 }
 
 impl Upload {
-    pub fn new(head: &Parts, body: Incoming, caller: &Caller) -> Self {
+    pub fn new(head: &Parts, body: Incoming, caller: &Caller, profile: &Profile) -> Self {
         Self((!body.is_end_stream()).then(|| {
             Arc::new(Mutex::new(Source {
                 length: body.size_hint().exact(),
@@ -68,7 +75,10 @@ impl Upload {
                 attempt: 0,
                 error: None,
                 stall: None,
-                is_grpc: headers::is_grpc(head),
+                trailers: profile.is_transparent.then(HeaderMap::new),
+                progress: Instant::now(),
+                unread: Some(Arc::downgrade(&caller.unread_uploads)),
+                may_stall: profile.is_transparent || grpc::is_call(head),
                 is_http2: head.version == Version::HTTP_2,
                 expects_continue: head.headers.contains_key(EXPECT),
             }))
@@ -84,9 +94,15 @@ impl Upload {
         self.0.as_deref().map_or(0, |source| lock(source).received)
     }
 
-    /// Returns whether the task is waiting for more data from the client.
-    pub fn is_pending(&self) -> bool {
-        self.0.as_deref().is_some_and(|source| lock(source).stall.is_some())
+    /// Returns the time since which the task has neither taken nor awaited data, for a request that has `started`.
+    pub(super) fn idle_since(&self, started: Instant) -> Instant {
+        let source = self.0.as_deref().map(lock);
+        source.map_or(started, |it| if it.stall.is_some() { Instant::now() } else { it.progress })
+    }
+
+    /// Returns whether any trailers are forwarded.
+    pub(super) fn has_trailers(&self) -> bool {
+        self.0.as_deref().is_some_and(|source| lock(source).trailers.is_some())
     }
 
     /// Limits the body to `limit` bytes. Fails if the announced length is greater.
@@ -104,11 +120,16 @@ impl Upload {
         lock(self.0.as_ref()?).error
     }
 
-    /// Detaches the previous attempt, and returns whether the body can be sent again from its start.
+    /// Returns whether the body can be sent again from its start.
+    pub(super) fn can_rewind(&self) -> bool {
+        self.0.as_deref().is_none_or(|source| lock(source).can_rewind())
+    }
+
+    /// Detaches the previous attempt, unless that attempt has meanwhile read too much. Returns whether it did so.
     pub(super) fn rewind(&self) -> bool {
         self.0.as_deref().map(lock).is_none_or(|mut source| {
-            source.attempt += 1;
-            source.copy.is_some() && source.error.is_none()
+            source.attempt += u8::from(source.can_rewind());
+            source.can_rewind()
         })
     }
 
@@ -122,18 +143,34 @@ impl Upload {
 }
 
 impl Source {
+    fn can_rewind(&self) -> bool {
+        self.copy.is_some() && self.error.is_none()
+    }
+
+    fn trailers(&self) -> Option<&HeaderMap> {
+        self.trailers.as_ref().filter(|it| !it.is_empty())
+    }
+
     fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, UploadError>> {
         let Some(body) = &mut self.body else { return Poll::Ready(Ok(None)) };
         let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(context) else {
             let stall = self.stall.get_or_insert_with(|| Box::pin(sleep(STALL_TIMEOUT)));
-            return if self.is_grpc {
+            self.unread = None;
+            return if self.may_stall {
                 Poll::Pending
             } else {
                 stall.as_mut().poll(context).map(|()| Err(UploadError::Stalled))
             };
         };
-        self.stall = None;
-        let data = frame.transpose().map_err(|_| UploadError::Broken)?.and_then(|it| it.into_data().ok());
+        (self.stall, self.progress) = (None, Instant::now());
+        let data = match frame.transpose().map_err(|_| UploadError::Broken)?.map(Frame::into_data) {
+            Some(Ok(data)) => Some(self.caller.release_frame(data)),
+            Some(Err(frame)) => {
+                self.trailers = self.trailers.take().and(frame.into_trailers().ok());
+                None
+            }
+            None => None,
+        };
         // hyper reports some HTTP/2 resets as the end of the body, and the task would accept the truncated body.
         if data.is_none() && self.is_http2 && !body.is_end_stream() {
             return Poll::Ready(Err(UploadError::Broken));
@@ -142,7 +179,7 @@ impl Source {
             self.body = None;
         }
         let bytes = data.as_deref().unwrap_or_default();
-        self.caller.release(bytes.len());
+        self.unread = self.body.as_ref().map(|_| Arc::downgrade(&self.caller.unread_uploads));
         self.received += bytes.len() as u64;
         match &mut self.copy {
             Some(copy) if self.received <= BUFFER_MAX.into() => copy.extend_from_slice(bytes),
@@ -163,7 +200,7 @@ impl Drop for Source {
     }
 }
 
-/// The body of one attempt.
+/// The body of one attempt. Any error cancels the stream, and [`Upload::error`] has its cause.
 pub(super) struct UploadBody {
     source: Option<Arc<Mutex<Source>>>,
     attempt: u8,
@@ -172,14 +209,15 @@ pub(super) struct UploadBody {
 
 impl Body for UploadBody {
     type Data = Bytes;
-    type Error = UploadError;
+    type Error = h2::Error;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, UploadError>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
         let this = self.get_mut();
-        let Some(mut source) = this.source.as_deref().map(lock) else { return Poll::Ready(None) };
+        let Some(source) = &this.source else { return Poll::Ready(None) };
+        let mut source = lock(source);
         let data = if source.attempt != this.attempt {
             Err(UploadError::Broken)
         } else if this.sent < source.received {
@@ -188,11 +226,18 @@ impl Body for UploadBody {
             ready!(source.poll_data(context)).inspect_err(|error| source.error = Some(*error))
         };
         this.sent = source.received;
-        Poll::Ready(data.map(|data| data.map(Frame::data)).transpose())
+        if let Some(data) = data.map_err(|_| h2::Error::from(h2::Reason::CANCEL))? {
+            return Poll::Ready(Some(Ok(Frame::data(data))));
+        }
+        let trailers = source.trailers().cloned();
+        drop(source);
+        this.source = None;
+        Poll::Ready(trailers.map(|it| Ok(Frame::trailers(it))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.source.as_deref().map(lock).is_none_or(|it| it.body.is_none() && it.received == self.sent)
+        let source = self.source.as_deref().map(lock);
+        source.is_none_or(|it| it.body.is_none() && it.received == self.sent && it.trailers().is_none())
     }
 
     fn size_hint(&self) -> SizeHint {

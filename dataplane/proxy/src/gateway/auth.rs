@@ -10,8 +10,8 @@ use mesh_route::Users;
 use ring::hmac;
 use tokio::sync::Semaphore;
 
-use super::clients::Owner;
 use crate::lock;
+use crate::serve::clients::Owner;
 
 /// The permit to run bcrypt. Guessing passwords can therefore occupy only one core.
 static HASHING: Semaphore = Semaphore::const_new(1);

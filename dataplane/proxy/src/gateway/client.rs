@@ -13,8 +13,11 @@ use mesh_route::Host;
 use minicbor::{Decode, Encode};
 use tokio::time::timeout;
 
-use super::protocol::{Certificate, Report, Secret, Status, Table, Update};
-use super::{DRAIN_LIMIT, sockets};
+use super::protocol::{Certificate, Secret, Status, Table, Update};
+use super::sockets;
+use crate::report::{Measurements, Metered, Query};
+use crate::serve::DRAIN_LIMIT;
+use crate::table::apply;
 
 /// The subcommand of meshd that runs the gateway.
 pub const SUBCOMMAND: &str = "gateway";
@@ -30,7 +33,7 @@ pub enum Request {
     #[n(0)]
     Configure(#[n(0)] u64, #[n(1)] Update),
     #[n(1)]
-    Report,
+    Measure(#[n(0)] Query),
     /// Requests a stream of [`Reply::Certificate`] and [`Reply::Secret`].
     #[n(2)]
     Keys,
@@ -42,7 +45,7 @@ pub enum Reply {
     #[n(0)]
     Configured(#[n(0)] u64, #[n(1)] Status),
     #[n(1)]
-    Report(#[n(0)] Report),
+    Measured(#[n(0)] Measurements),
     #[n(2)]
     Certificate(#[n(0)] Host, #[n(1)] Certificate),
     #[n(3)]
@@ -66,7 +69,7 @@ impl Launch {
 
 impl Helper for Launch {
     const NAME: &str = "gateway";
-    const PROTOCOL: u16 = 1;
+    const PROTOCOL: u16 = 2;
     const STANDBY: Option<fn(Location) -> Self> = Some(Self);
     const HANDOVER_DRAIN: Duration = DRAIN_LIMIT;
 
@@ -102,13 +105,18 @@ impl Helper for Launch {
     }
 }
 
+impl Metered for Launch {
+    fn query(query: Query) -> Request {
+        Request::Measure(query)
+    }
+
+    fn measurements(reply: Reply) -> Option<Measurements> {
+        if let Reply::Measured(measurements) = reply { Some(measurements) } else { None }
+    }
+}
+
 /// Applies `later` to the `complete` update.
 pub(super) fn merge(complete: &mut Update, later: Update) {
-    fn apply<K: Ord, V>(entries: &mut BTreeMap<K, Option<V>>, changes: BTreeMap<K, Option<V>>) {
-        for (key, value) in changes {
-            drop(if value.is_some() { entries.insert(key, value) } else { entries.remove(&key) });
-        }
-    }
     if later.is_complete {
         *complete = later;
     } else {
@@ -158,10 +166,4 @@ impl Keys {
         }
         complete
     }
-}
-
-/// Fetches the untrusted report of the gateway at `control`. Fails if no gateway responds.
-pub async fn report(control: &Path) -> Result<Report, Error> {
-    let reply = Connection::<Launch>::connect(control).await?.request(&Request::Report).await?;
-    if let Reply::Report(report) = reply { Ok(report) } else { Err(Error::Unexpected) }
 }

@@ -1,38 +1,25 @@
 //! Serves one client connection: the PROXY protocol, TLS and HTTP.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
-use hyper::Version;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use hyper_util::server::conn::auto;
 use mesh_route::policy_admits;
 use ppp::{HeaderResult, v1, v2};
 use rustls::ServerConfig;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
 use tokio_rustls::StartHandshake;
 use tokio_rustls::server::TlsStream;
 
-use super::clients::ConnectionPermit;
-use super::meter::RouteName;
 use super::request::Connection;
-use super::response::tunnel;
 use super::{Gateway, tls};
-use crate::forward::{self, Attempt, BUFFER_MAX, STREAM_WINDOW, STREAMS_MAX, Target, Upload};
+use crate::forward::{self, Client, Record, Target};
+use crate::serve::clients::ConnectionPermit;
+use crate::serve::exchange::tunnel;
+use crate::serve::http;
 
-/// Time for which a replaced gateway keeps an idle HTTP/1 connection open. Closing it could cross a request, so an
-/// active client instead gets `Connection: close` with its next response.
-const HTTP1_DRAIN_DELAY: Duration = Duration::from_secs(5);
-/// Time that an idle client gets to acknowledge the end of its connection.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Lengths of the shortest and the longest header in version 1 of the PROXY protocol, in bytes.
 const PROXY_V1_LENGTH: (usize, usize) = (15, 107);
 
@@ -55,11 +42,13 @@ pub async fn serve(
             stream = Box::pin(open(&gateway, stream, &permit, tls)) => stream.ok()?,
             () = permit.idle() => return None,
         };
+        let is_tls = matches!(stream, Stream::Tls(_));
         let connection =
-            |is_tls| Connection { gateway: Arc::clone(&gateway), permit: Arc::clone(&permit), is_tls };
+            Arc::new(Connection { gateway: Arc::clone(&gateway), permit: Arc::clone(&permit), is_tls });
+        let respond = |request| Arc::clone(&connection).respond(request);
         match stream {
-            Stream::Plain(stream) => Box::pin(serve_http(stream, connection(false).into())).await,
-            Stream::Tls(stream) => Box::pin(serve_http(stream, connection(true).into())).await,
+            Stream::Plain(stream) => Box::pin(http(stream, &permit, pending(), respond)).await,
+            Stream::Tls(stream) => Box::pin(http(stream, &permit, pending(), respond)).await,
             Stream::Fallback(stream, hello) => Box::pin(pass_on(&gateway, stream, hello, &permit)).await?,
         }
         Some(())
@@ -73,7 +62,6 @@ async fn open(
     permit: &ConnectionPermit,
     tls: Option<Arc<ServerConfig>>,
 ) -> io::Result<Stream> {
-    stream.set_nodelay(true)?;
     let routes = gateway.routes.load_full();
     if routes.settings.proxy_protocol
         && routes.settings.trusts(permit.peer())
@@ -120,49 +108,6 @@ async fn read_proxy_header(stream: &mut TcpStream) -> io::Result<Option<IpAddr>>
     }
 }
 
-async fn serve_http(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    connection: Arc<Connection>,
-) {
-    let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().header_read_timeout(None).title_case_headers(true).max_buf_size(BUFFER_MAX as usize);
-    builder
-        .http2()
-        .max_concurrent_streams(STREAMS_MAX)
-        // A browser that leaves a page can reset all of its streams at once.
-        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
-        .max_header_list_size(BUFFER_MAX)
-        .max_send_buf_size(BUFFER_MAX as usize)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(4 * STREAM_WINDOW);
-    let (permit, is_http2) = (&connection.permit, Notify::new());
-    let service = service_fn(|request| {
-        if request.version() == Version::HTTP_2 {
-            is_http2.notify_one();
-        }
-        let connection = Arc::clone(&connection);
-        Box::pin(async move { Ok::<_, Infallible>(connection.respond(request).await) })
-    });
-    let mut serving = std::pin::pin!(
-        builder.serve_connection_with_upgrades(TokioIo::new(permit.caller().meter(stream)), service)
-    );
-    let replaced = async {
-        permit.drain.until_stopped(pending::<()>()).await;
-        let _is_http1 = timeout(HTTP1_DRAIN_DELAY, is_http2.notified()).await;
-    };
-    tokio::select! {
-        biased;
-        _ = &mut serving => return,
-        () = permit.idle() => {}
-        () = replaced => {}
-    }
-    serving.as_mut().graceful_shutdown();
-    tokio::select! {
-        _ = serving => {}
-        () = async { sleep(CLOSE_TIMEOUT).await; permit.idle().await } => {}
-    }
-}
-
 /// Relays a TLS connection to the fallback service, which has its own certificates.
 async fn pass_on(
     gateway: &Gateway,
@@ -175,18 +120,13 @@ async fn pass_on(
     let mut permit = permit.request(client)?;
     permit.is_answered = true;
     let mut record =
-        gateway.meter.start(RouteName::of_fallback(&service.name, port), client, Upload::default());
+        Record::new(Some(&gateway.shared.meter), service.fallback_edge(port), Client::Outside(client), None);
     if !policy_admits(service.policy(), client, port) {
         record.conclude(|counts| counts.denied += 1);
         return None;
     }
     let target = Target::new(permit.connection.caller(), client, port);
-    let Some((mut backend, task)) = forward::connect(&service.balancer, target).await else {
-        record.conclude(|counts| counts.refused += 1);
-        return None;
-    };
-    record.observe(&Attempt::Started(&task));
-    record.conclude(|counts| counts.opened += 1);
+    let (mut backend, task) = forward::connect(&service.balancer, target, &mut record).await?;
     if fallback.proxy_protocol {
         let (source, mut own) =
             (SocketAddr::new(client, stream.peer_addr().ok()?.port()), stream.local_addr().ok()?);

@@ -1,18 +1,17 @@
-//! The table that meshd sends to the gateway, and the gateway's reports. [`mesh_helper::protocol`] defines the framing.
+//! The table that meshd sends to the gateway, and the gateway's status. [`mesh_helper::protocol`] defines the framing.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 
 use imbl::OrdMap;
-use imbl::ordmap::DiffItem;
 use ipnet::IpNet;
 use mesh_policy::RuleList;
 use mesh_route::{Host, Routing};
-use mesh_traffic::Counts;
 use minicbor::{Decode, Encode};
 
-pub use crate::forward::{Backend, Role};
+pub use crate::forward::{Backend, Canary, Method, Role, Upstream};
+use crate::table::changes;
 
 /// The configuration of a gateway. Edit a clone of the previous table, so that [`Table::update`] skips shared entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -27,25 +26,11 @@ pub struct Table {
 impl Table {
     /// Returns the update that turns `previous` into this table. Without `previous`, the update replaces any table.
     pub fn update(&self, previous: Option<&Self>) -> Update {
-        fn changes<K: Ord + Clone, V: PartialEq + Clone>(
-            old: &OrdMap<K, V>,
-            new: &OrdMap<K, V>,
-        ) -> BTreeMap<K, Option<V>> {
-            let entries = old.diff(new).map(|item| match item {
-                DiffItem::Add(key, value) | DiffItem::Update { new: (key, value), .. } => {
-                    (key.clone(), Some(value.clone()))
-                }
-                DiffItem::Remove(key, _) => (key.clone(), None),
-            });
-            entries.collect()
-        }
-        let empty = Self::default();
-        let old = previous.unwrap_or(&empty);
         Update {
             is_complete: previous.is_none(),
             settings: self.settings.clone(),
-            services: changes(&old.services, &self.services),
-            certificates: changes(&old.certificates, &self.certificates),
+            services: changes(previous.map(|it| &it.services), &self.services),
+            certificates: changes(previous.map(|it| &it.certificates), &self.certificates),
         }
     }
 }
@@ -97,15 +82,8 @@ pub struct Service {
     /// The secrets for basic authentication, by name. A route whose secret is missing is disabled.
     #[n(2)]
     pub secrets: BTreeMap<String, Secret>,
-    /// The tasks. Removing a task aborts the requests that are waiting for it.
     #[n(3)]
-    pub backends: Vec<Backend>,
-    /// Whether all requests from one client address go to the same task.
-    #[n(4)]
-    pub affinity: bool,
-    /// Whether each request goes to the task with the fewest requests in flight.
-    #[n(5)]
-    pub least_requests: bool,
+    pub upstream: Upstream,
 }
 
 /// A certificate chain and its private key, both in PEM.
@@ -136,34 +114,4 @@ pub struct Status {
     pub routes: BTreeMap<String, String>,
     #[n(1)]
     pub certificates: BTreeMap<Host, String>,
-}
-
-/// The gateway's activity since its previous report.
-#[derive(Debug, Clone, Default, Encode, Decode)]
-pub struct Report {
-    /// The outcome of each request's first attempt. `open` and `waiting` are gauges of the requests in flight.
-    #[n(0)]
-    pub traffic: Vec<(Series, Counts)>,
-    /// The clients that have reached their share of connections, requests or password checks.
-    #[n(1)]
-    pub limited: Vec<IpAddr>,
-}
-
-/// The requests that are counted together.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Series {
-    #[n(0)]
-    pub service: String,
-    /// `HOST[/PATH]`, or `*` for the fallback.
-    #[n(1)]
-    pub route: String,
-    /// The port of the tasks.
-    #[n(2)]
-    pub port: u16,
-    /// The name and spec version of the task, or `None` if the gateway responded itself.
-    #[n(3)]
-    pub task: Option<(String, u64)>,
-    /// The client's [group](mesh_abi::edge::client_group).
-    #[n(4)]
-    pub client: u64,
 }

@@ -13,9 +13,10 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
 use super::auth::Passwords;
-use super::meter::RouteName;
 use super::protocol::{self, Certificate, Settings, Status, Update};
-use crate::forward::{Balancer, Method};
+use crate::forward::Balancer;
+use crate::report::{Edge, Source};
+use crate::table::remove_unlisted;
 
 /// The headers in which authentication services commonly name the user.
 const IDENTITY_HEADERS: [&str; 4] = ["remote-user", "remote-groups", "remote-name", "remote-email"];
@@ -38,11 +39,19 @@ pub struct Service {
     pub identity_headers: Vec<String>,
     /// Whether any route has access rules.
     pub is_restricted: bool,
-    /// The table's entry, without its backends.
+    /// The table's entry, without its upstream.
     source: protocol::Service,
 }
 
 impl Service {
+    pub fn edge(&self, route: String, port: u16) -> Arc<Edge> {
+        Edge { source: Source::Route(route), service: self.name.clone(), port }.into()
+    }
+
+    pub fn fallback_edge(&self, port: u16) -> Arc<Edge> {
+        self.edge("*".to_owned(), port)
+    }
+
     /// Returns the rules of `mesh.clients`.
     pub fn policy(&self) -> Option<&RuleList> {
         self.source.clients.as_ref()
@@ -53,7 +62,7 @@ impl Service {
 pub struct Entry {
     pub service: Arc<Service>,
     pub route: Route,
-    pub name: Arc<RouteName>,
+    pub edge: Arc<Edge>,
     pub parsed: Parsed,
 }
 
@@ -92,12 +101,11 @@ impl Routes {
     pub fn updated(&self, mut update: Update) -> Self {
         let mut new = Self { settings: update.settings, ..self.clone() };
         if update.is_complete {
-            for name in self.services.keys() {
-                update.services.entry(name.clone()).or_default();
-            }
-            for host in self.certificates.keys().chain(self.certificate_errors.keys()) {
-                update.certificates.entry(host.clone()).or_default();
-            }
+            remove_unlisted(&mut update.services, self.services.keys());
+            remove_unlisted(
+                &mut update.certificates,
+                self.certificates.keys().chain(self.certificate_errors.keys()),
+            );
         }
         for (name, service) in update.services {
             new.set_service(name, service.unwrap_or_default());
@@ -116,12 +124,7 @@ impl Routes {
     fn set_service(&mut self, name: String, mut source: protocol::Service) {
         let old = self.services.get(&name).cloned();
         let balancer = old.as_ref().map(|old| Arc::clone(&old.balancer)).unwrap_or_default();
-        let method = match (source.affinity, source.least_requests) {
-            (true, _) => Method::Affinity,
-            (_, true) => Method::LeastRequests,
-            _ => Method::RoundRobin,
-        };
-        balancer.update(&std::mem::take(&mut source.backends), method);
+        balancer.update(std::mem::take(&mut source.upstream));
         match old {
             Some(old) if old.source == source => return,
             Some(old) => self.remove(&old),
@@ -149,9 +152,9 @@ impl Routes {
                 route.disabled.get_or_insert(reason);
                 Parsed::default()
             });
-            let name = RouteName { service: name.clone(), route: route.to_string(), port: route.port }.into();
+            let edge = service.edge(route.to_string(), route.port);
             let entries = self.hosts.entry(route.host.clone()).or_default();
-            entries.push(Entry { service: Arc::clone(&service), route, name, parsed }.into());
+            entries.push(Entry { service: Arc::clone(&service), route, edge, parsed }.into());
         }
         if let Some(fallback) = service.source.routing.fallback {
             self.fallback = Some((Arc::clone(&service), fallback));
@@ -177,7 +180,7 @@ impl Routes {
             let unreachable = unreachable.map(|ForwardAuth { service, port, .. }| {
                 format!("the authentication service {service} has no route to port {port}; add a route to that service")
             });
-            entry.route.disabled.clone().or(unreachable).map(|reason| (entry.name.route.clone(), reason))
+            entry.route.disabled.clone().or(unreachable).map(|reason| (entry.route.to_string(), reason))
         });
         // A new host lacks its certificate only for one commit, but a rebooted node lacks all until a manager responds.
         let missing =

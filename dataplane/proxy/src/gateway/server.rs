@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs::File;
 use std::io;
 use std::ops::RangeInclusive;
 use std::process::ExitCode;
@@ -11,7 +10,6 @@ use std::sync::Arc;
 use mesh_helper::protocol::Channel;
 use mesh_helper::server::{Descriptors, Drain, Progress, Sandbox, Service};
 use mesh_helper::{Error, Helper as _, Location};
-use nix::sched::{CloneFlags, setns};
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, Notify};
 
@@ -19,6 +17,8 @@ pub use super::client::SUBCOMMAND;
 use super::client::{Launch, Reply, Request, merge};
 use super::protocol::{Status, Table, Update};
 use super::{Gateway, sockets};
+use crate::forward::Subscription;
+use crate::serve::{self, enter_namespace};
 
 /// Maximum number of entries of one list in the status, which keeps the reply below the size limit of a frame.
 const ENTRIES_MAX: usize = 512;
@@ -29,15 +29,11 @@ const REASON_MAX: usize = 512;
 pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let listen = |location: &Location| {
         let bound = sockets::bind(location)?;
-        bound.iter().try_for_each(sockets::listen).map_err(Error::io("listen on the gateway's ports"))?;
+        bound.iter().try_for_each(serve::listen).map_err(Error::io("listen on the gateway's ports"))?;
         Ok(bound.map(Into::into))
     };
     mesh_helper::server::main::<Server, ()>(arguments, listen, |location, ()| {
-        if let Some(path) = &location.netns {
-            let entered = File::open(path).and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNET)?));
-            entered.map_err(Error::file("enter network namespace", path))?;
-        }
-        Ok(Gateway::new())
+        enter_namespace(location).map(|()| Gateway::new())
     })
 }
 
@@ -55,7 +51,7 @@ impl Service for Server {
 
     type Helper = Launch;
     type Resources = Arc<Gateway>;
-    type Session = ();
+    type Session = Subscription;
 
     fn start([http, https]: Descriptors, gateway: Arc<Gateway>, drain: &Drain) -> io::Result<Self> {
         let listeners = (TcpListener::from_std(http.into())?, TcpListener::from_std(https.into())?);
@@ -72,7 +68,12 @@ impl Service for Server {
         Ok(server)
     }
 
-    async fn handle(&self, request: Request, (): &mut (), channel: &mut Channel) -> Result<(), Error> {
+    async fn handle(
+        &self,
+        request: Request,
+        session: &mut Subscription,
+        channel: &mut Channel,
+    ) -> Result<(), Error> {
         let replies = match request {
             Request::Configure(version, update) => {
                 let mut table = self.table.lock().await;
@@ -84,7 +85,7 @@ impl Service for Server {
                     Status { routes: bounded(routes), certificates: bounded(certificates) },
                 )]
             }
-            Request::Report => vec![Reply::Report(self.gateway.report())],
+            Request::Measure(query) => vec![Reply::Measured(self.gateway.measure(query, session))],
             Request::Keys => {
                 let Update { services, certificates, .. } = self.table.lock().await.clone();
                 let secrets: BTreeMap<_, _> =

@@ -2,18 +2,9 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::time::Duration;
 
 use mesh_helper::{Error, Location};
-use socket2::{Domain, Socket, TcpKeepalive, Type};
-
-/// Maximum number of connections waiting to be accepted. The kernel limits it to `net.core.somaxconn`.
-const BACKLOG: i32 = 65_535;
-/// The probes that detect a vanished client within two minutes.
-const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
-    .with_time(Duration::from_mins(1))
-    .with_interval(Duration::from_secs(15))
-    .with_retries(4);
+use socket2::{Domain, Socket, Type};
 
 /// Binds the HTTP port and the HTTPS port on all IPv4 and IPv6 addresses. Fails if a port is in use.
 pub(super) fn bind(location: &Location) -> Result<[Socket; 2], Error> {
@@ -43,11 +34,4 @@ fn bind_port(port: u16) -> io::Result<Socket> {
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     Ok(socket)
-}
-
-/// Starts listening. Accepted connections inherit the options, which the confined process could not set.
-pub(super) fn listen(socket: &Socket) -> io::Result<()> {
-    socket.set_nonblocking(true)?;
-    socket.set_tcp_keepalive(&KEEPALIVE)?;
-    socket.listen(BACKLOG)
 }

@@ -1,7 +1,7 @@
 //! Balancing, retries, drains and counts.
 
 use hyper::Request;
-use mesh_proxy::gateway::protocol::Role;
+use mesh_proxy::gateway::protocol::{Method, Role};
 use mesh_route::{BackendProtocol, Options};
 use tokio::net::TcpListener;
 
@@ -10,7 +10,7 @@ use crate::support::*;
 async fn two_tasks(options: Options) -> (World, [Task; 2]) {
     let (mut world, first) = World::with_task(options).await;
     let second = Task::start(("127.0.0.2", first.address.port())).await;
-    world.edit("web", |web| web.backends.push(backend(second.address.ip())));
+    world.edit("web", |web| web.upstream.backends.push(backend(second.address.ip())));
     (world, [first, second])
 }
 
@@ -19,8 +19,8 @@ async fn with_reserve(options: Options) -> (World, TcpListener, Task) {
     let (mut world, task) = World::with_task(options).await;
     let (listener, address) = listen(("127.0.0.2", task.address.port())).await;
     world.edit("web", |web| {
-        web.backends[0].role = Role::Reserve;
-        web.backends.push(backend(address.ip()));
+        web.upstream.backends[0].role = Role::Reserve;
+        web.upstream.backends.push(backend(address.ip()));
     });
     (world, listener, task)
 }
@@ -33,21 +33,25 @@ async fn spread(world: &World, tasks: &[Task; 2], headers: &str) -> [usize; 2] {
 #[tokio::test]
 async fn one_connection_follows_weights_zones_and_affinity() {
     let (mut world, tasks) = two_tasks(Options::default()).await;
+    world.edit("web", |web| web.upstream.method = Method::RoundRobin);
+    skip(10).await;
     assert_eq!(spread(&world, &tasks, "").await, [10, 10]);
     let counts = world.counts();
     assert!(counts.responses == [0, 20, 0, 0, 0] && counts.opened < 20, "{counts:?}");
-    world.edit("web", |web| web.backends[0].weight = 9);
+    world.edit("web", |web| web.upstream.backends[0].weight = 9);
     assert_eq!(spread(&world, &tasks, "").await, [18, 2]);
-    world.edit("web", |web| web.affinity = true);
+    world.edit("web", |web| web.upstream.method = Method::Affinity);
     assert!(spread(&world, &tasks, "").await.contains(&20));
-    world.edit("web", |web| (web.affinity, web.backends[0].role) = (false, Role::Reserve));
+    world.edit("web", |web| {
+        (web.upstream.method, web.upstream.backends[0].role) = (Method::Adaptive, Role::Reserve)
+    });
     assert_eq!(spread(&world, &tasks, "").await, [0, 20]);
 }
 
 #[tokio::test]
 async fn least_requests_avoids_busy_task() {
     let (mut world, tasks) = two_tasks(Options::default()).await;
-    world.edit("web", |web| web.least_requests = true);
+    world.edit("web", |web| web.upstream.method = Method::LeastRequests);
     let mut busy = open(world.http, &request("POST /echo", "Content-Length: 1\r\n")).await;
     read_until(&mut busy, "\r\n\r\n").await;
     assert!(spread(&world, &tasks, "").await.contains(&20));
@@ -63,7 +67,7 @@ async fn sticky_cookie_holds_until_task_drains() {
         response.split_once("Set-Cookie: ").unwrap().1.split_once(';').unwrap().0
     );
     let index = spread(&world, &tasks, &cookie).await.iter().position(|count| *count == 21).unwrap();
-    world.edit("web", |web| web.backends[index].role = Role::Draining);
+    world.edit("web", |web| web.upstream.backends[index].role = Role::Draining);
     assert_has(&world.get("/", &cookie).await, &["Set-Cookie: task="]);
     assert_eq!(tasks[index].take().len(), 0);
 }
@@ -108,7 +112,7 @@ async fn lost_task_ends_waiting_requests() {
     let _silent = (answer(&listener, "").await, answer(&listener, "").await);
     skip(3).await;
     assert_eq!(world.counts().waiting, 2);
-    world.edit("web", |web| web.backends.truncate(1));
+    world.edit("web", |web| web.upstream.backends.truncate(1));
     assert_eq!(statuses(&rest(get).await), [200]);
     skip(5).await;
     assert_eq!((statuses(&rest(post).await), task.take().len()), (vec![502], 1));
@@ -121,7 +125,7 @@ async fn draining_task_finishes_its_stream() {
     let head = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n";
     let (mut server, _) = answer(&listener, head).await;
     read_until(&mut client, "first").await;
-    world.edit("web", |web| web.backends[1].role = Role::Draining);
+    world.edit("web", |web| web.upstream.backends[1].role = Role::Draining);
     skip(600).await;
     assert_eq!((statuses(&world.get("/", "").await), task.take().len()), (vec![200], 1));
     write(&mut server, "4\r\nlast\r\n0\r\n\r\n").await;
@@ -156,5 +160,5 @@ async fn grpc_call_to_http1_service_blames_no_task() {
     let (response, _) = world.http2().await.send_request(call, true).unwrap();
     answer(&listener, "HTTP/1.1 400 Bad Request\r\n\r\n").await;
     response.await.unwrap();
-    assert_eq!(world.gateway.report().traffic.into_iter().map(|(it, _)| it.task).collect::<Vec<_>>(), [None]);
+    assert_eq!(world.report().traffic.into_iter().map(|(it, _)| it.task).collect::<Vec<_>>(), [None]);
 }

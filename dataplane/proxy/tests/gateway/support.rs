@@ -14,6 +14,7 @@ use hyper_util::server::conn::auto;
 use mesh_helper::server::Drain;
 use mesh_proxy::gateway::Gateway;
 use mesh_proxy::gateway::protocol::{Backend, Certificate, Role, Secret, Service, Status, Table};
+use mesh_proxy::report::{Measurements, Query, Report};
 use mesh_route::{Options, Route, Scheme};
 use mesh_traffic::Counts;
 use rustls::pki_types::CertificateDer;
@@ -79,7 +80,7 @@ impl World {
         let (host, path) = name.split_at(name.find('/').unwrap_or(name.len()));
         let (host, path) = (host.parse().unwrap(), path.parse().unwrap());
         self.edit(service, |service| {
-            service.backends = vec![backend(task.ip())];
+            service.upstream.backends = vec![backend(task.ip())];
             service
                 .secrets
                 .insert("users".into(), Secret(format!("ann:{}", bcrypt::hash("secret", 4).unwrap())));
@@ -126,10 +127,23 @@ impl World {
 
     /// Returns the traffic since the last call.
     pub fn counts(&self) -> Counts {
-        let mut total = Counts::default();
-        self.gateway.report().traffic.iter().for_each(|(_, counts)| total.add(counts));
-        total
+        total(&self.report())
     }
+
+    pub fn report(&self) -> Report {
+        report_of(self.gateway.measure(Query::Report, &mut None))
+    }
+}
+
+pub fn report_of(measurements: Measurements) -> Report {
+    let Measurements::Report(report) = measurements else { panic!("{measurements:?}") };
+    report
+}
+
+pub fn total(report: &Report) -> Counts {
+    let mut total = Counts::default();
+    report.traffic.iter().for_each(|(_, counts)| total.add(counts));
+    total
 }
 
 pub fn backend(address: IpAddr) -> Backend {

@@ -1,21 +1,19 @@
-//! Shares the gateway's capacity among its clients.
+//! Shares a proxy's capacity among its clients.
 //!
 //! A client may open any number of connections while there is capacity, because one address can stand for many users.
-//! When the gateway is full, the clients that hold the most lose connections.
+//! When the proxy is full, the clients that hold the most lose connections.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use mesh_helper::server::Drain;
 use nix::sys::resource::{Resource, getrlimit};
 use tokio::time::{Instant, sleep_until};
-use tokio_util::sync::CancellationToken;
 
-use crate::forward::Caller;
+use crate::forward::{Caller, Profile};
 use crate::lock;
 
 /// Maximum number of connections plus requests in flight.
@@ -24,19 +22,11 @@ const LOAD_MAX: usize = 60_000;
 const HEAP_MAX: usize = 384 << 20;
 /// The typical memory of a connection or a request, in bytes.
 const UNIT: usize = 32 << 10;
-/// Maximum number of requests that one client has in flight or has recently cancelled.
-const REQUESTS_MAX: usize = 4096;
-/// Number of a client's cancelled requests that are forgotten each second. A task may still work on such a request.
-const CANCELLATIONS_PER_SECOND: usize = 100;
-/// Maximum time from a new connection to the end of its first request's headers.
-const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time that a connection waits for the client to send a request or to read a response.
-const IDLE_TIMEOUT: Duration = Duration::from_mins(3);
 /// Maximum number of limited clients in one report.
 const LIMITED_MAX: usize = 8;
 
-#[derive(Default)]
 pub struct Clients {
+    profile: &'static Profile,
     /// The open connections, by [`Caller::id`].
     connections: Mutex<HashMap<u64, Arc<Activity>>>,
     owners: Mutex<HashMap<IpAddr, Arc<Owner>>>,
@@ -57,7 +47,6 @@ pub struct Owner {
 
 struct Activity {
     caller: Caller,
-    closed: CancellationToken,
     state: Mutex<State>,
 }
 
@@ -79,18 +68,25 @@ fn owner_of(address: IpAddr) -> IpAddr {
 }
 
 impl Clients {
-    pub fn new() -> Self {
+    pub fn new(profile: &'static Profile) -> Self {
         let descriptors = getrlimit(Resource::RLIMIT_NOFILE).ok().and_then(|(_, hard)| hard.try_into().ok());
-        Self { capacity: LOAD_MAX.min(descriptors.unwrap_or(usize::MAX) / 4 * 3), ..Self::default() }
+        let capacity = LOAD_MAX.min(descriptors.unwrap_or(usize::MAX) / 4 * 3);
+        let (connections, owners, load, limited) = Default::default();
+        Self { profile, connections, owners, load, capacity, limited }
+    }
+
+    pub fn connections(&self) -> usize {
+        lock(&self.connections).len()
     }
 
     pub fn admit(self: &Arc<Self>, peer: IpAddr, drain: Drain) -> Arc<ConnectionPermit> {
-        let state = State { peer, requests: 0, working: 0, deadline: Instant::now() + FIRST_REQUEST_TIMEOUT };
-        let activity = Arc::new(Activity {
-            caller: Caller::new(),
-            closed: CancellationToken::new(),
-            state: state.into(),
-        });
+        let state = State {
+            peer,
+            requests: 0,
+            working: 0,
+            deadline: Instant::now() + self.profile.first_request_timeout,
+        };
+        let activity = Arc::new(Activity { caller: Caller::new(), state: state.into() });
         lock(&self.connections).insert(activity.caller.id, Arc::clone(&activity));
         self.load.fetch_add(1, Relaxed);
         Arc::new(ConnectionPermit { clients: Arc::clone(self), activity, drain })
@@ -111,7 +107,8 @@ impl Clients {
         all.sort_unstable_by_key(|(state, _)| Reverse((state.working > 0, state.deadline)));
         let (mut held, mut ranked) = (HashMap::<_, usize>::new(), Vec::new());
         for (State { peer, requests, .. }, activity) in all {
-            let size = 1 + requests + if requests > 0 { activity.caller.backlog() / UNIT } else { 0 };
+            let backlog = if requests > 0 { activity.caller.backlog() / UNIT } else { 0 };
+            let size = activity.caller.connections().max(1) + requests + backlog;
             let rank = held.entry(owner_of(peer)).or_default();
             *rank += size;
             ranked.push((*rank, size, peer, activity));
@@ -121,15 +118,22 @@ impl Clients {
         let mut excess = (held.values().sum::<usize>() * eighths).div_ceil(8);
         while let Some((_, size, peer, activity)) = ranked.pop_if(|(rank, ..)| *rank > level && excess > 0) {
             excess = excess.saturating_sub(size);
-            activity.closed.cancel();
+            activity.caller.closed.cancel();
             self.record_limit(peer);
         }
     }
 
-    /// Forgets old cancellations and inactive owners. Call this once per second.
+    /// Forgets old cancellations, inactive owners and forwarded backlogs. Call this once per second.
     pub fn age(&self) {
+        // The headers and framing of a channel that is never idle would add up, and make it look like the largest client.
+        for Activity { caller, state } in lock(&self.connections).values().map(Arc::as_ref) {
+            let State { requests, working, .. } = *lock(state);
+            if requests == working && !caller.has_unread_uploads() {
+                caller.release(usize::MAX);
+            }
+        }
         lock(&self.owners).retain(|_, owner| {
-            let forgotten = owner.cancelled.load(Relaxed).min(CANCELLATIONS_PER_SECOND);
+            let forgotten = owner.cancelled.load(Relaxed).min(self.profile.cancellations_per_second);
             owner.cancelled.fetch_sub(forgotten, Relaxed) > forgotten || Arc::strong_count(owner) > 1
         });
     }
@@ -162,6 +166,10 @@ pub struct ConnectionPermit {
 }
 
 impl ConnectionPermit {
+    pub fn profile(&self) -> &'static Profile {
+        self.clients.profile
+    }
+
     pub fn caller(&self) -> &Caller {
         &self.activity.caller
     }
@@ -170,7 +178,7 @@ impl ConnectionPermit {
         lock(&self.activity.state).peer
     }
 
-    /// Attributes the connection to the client that a PROXY protocol header names.
+    /// Attributes the connection to the client that a PROXY protocol header or an alias names.
     pub fn set_peer(&self, peer: IpAddr) {
         lock(&self.activity.state).peer = peer;
     }
@@ -179,7 +187,7 @@ impl ConnectionPermit {
     pub async fn until_shed(&self, work: impl Future) {
         tokio::select! {
             biased;
-            () = self.activity.closed.cancelled() => {}
+            () = self.activity.caller.closed.cancelled() => {}
             _ = work => {}
         }
     }
@@ -191,7 +199,7 @@ impl ConnectionPermit {
             if working == 0 && deadline <= now {
                 return;
             }
-            sleep_until(if working == 0 { deadline } else { now + IDLE_TIMEOUT }).await;
+            sleep_until(if working == 0 { deadline } else { now + self.profile().idle_timeout }).await;
         }
     }
 
@@ -199,10 +207,12 @@ impl ConnectionPermit {
     pub fn request(self: &Arc<Self>, client: IpAddr) -> Option<RequestPermit> {
         let owner = Arc::clone(lock(&self.clients.owners).entry(owner_of(client)).or_default());
         let cancelled = owner.cancelled.load(Relaxed);
-        if owner.requests.load(Relaxed) + cancelled >= REQUESTS_MAX || self.activity.closed.is_cancelled() {
+        if owner.requests.load(Relaxed) + cancelled >= self.profile().requests
+            || self.activity.caller.closed.is_cancelled()
+        {
             self.clients.record_limit(client);
-            if cancelled > REQUESTS_MAX / 2 && client == self.peer() {
-                self.activity.closed.cancel();
+            if cancelled > self.profile().requests / 2 && client == self.peer() {
+                self.activity.caller.closed.cancel();
             }
             return None;
         }
@@ -218,6 +228,7 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
+        self.activity.caller.closed.cancel();
         lock(&self.clients.connections).remove(&self.activity.caller.id);
         self.clients.load.fetch_sub(1, Relaxed);
     }
@@ -237,7 +248,7 @@ impl RequestPermit {
     pub fn set_working(&mut self, is_working: bool) {
         let mut state = lock(&self.connection.activity.state);
         state.working = state.working + usize::from(is_working) - usize::from(self.is_working);
-        state.deadline = Instant::now() + IDLE_TIMEOUT;
+        state.deadline = Instant::now() + self.connection.profile().idle_timeout;
         self.is_working = is_working;
     }
 }
@@ -262,26 +273,27 @@ mod tests {
 
     #[test]
     fn full_gateway_closes_idle_connections_of_largest_prefix() {
-        let clients = Arc::new(Clients { capacity: 15, ..Clients::default() });
+        let clients = Arc::new(Clients { capacity: 15, ..Clients::new(Profile::GATEWAY) });
         let admit = |peer: &str| clients.admit(peer.parse().unwrap(), Drain::default());
         let kept = ["192.0.2.1", "192.0.2.1", "2001:db8::ffff"].map(admit);
         let _busy = kept[2].request(kept[2].peer());
         let flood: Vec<_> = (0..12).map(|host| admit(&format!("2001:db8::{host}"))).collect();
         clients.enforce_capacity();
-        let closed =
-            |all: &[Arc<ConnectionPermit>]| all.iter().filter(|it| it.activity.closed.is_cancelled()).count();
+        let closed = |all: &[Arc<ConnectionPermit>]| {
+            all.iter().filter(|it| it.activity.caller.closed.is_cancelled()).count()
+        };
         assert_eq!((closed(&kept), closed(&flood), clients.take_limited()), (0, 2, vec![flood[0].peer()]));
     }
 
     #[test]
     fn cancelled_requests_count_until_they_expire() {
-        let clients = Arc::new(Clients::new());
+        let clients = Arc::new(Clients::new(Profile::GATEWAY));
         let proxy = clients.admit([192, 0, 2, 1].into(), Drain::default());
         let cancel_all =
             |client| std::iter::from_fn(|| proxy.request([203, 0, 113, client].into())).take(9999).count();
-        assert_eq!([1, 1, 2].map(cancel_all), [REQUESTS_MAX, 0, REQUESTS_MAX]);
+        assert_eq!([1, 1, 2].map(cancel_all), [Profile::GATEWAY.requests, 0, Profile::GATEWAY.requests]);
         clients.age();
-        assert_eq!(cancel_all(1), CANCELLATIONS_PER_SECOND);
-        assert!(!proxy.activity.closed.is_cancelled(), "other clients share the proxy's connection");
+        assert_eq!(cancel_all(1), Profile::GATEWAY.cancellations_per_second);
+        assert!(!proxy.activity.caller.closed.is_cancelled(), "other clients share the proxy's connection");
     }
 }

@@ -1,0 +1,128 @@
+//! The request proxy, which balances the requests of the node's tasks to ports with `mesh.protocol`.
+//!
+//! ```text
+//! task -> eBPF ---------------> request proxy -------------------> eBPF -------------> backend
+//!         caller alias to       a task for each request, from      the caller's own
+//!         frontend alias        the caller's outbound alias        address and policy
+//! ```
+//!
+//! The eBPF programs enforce network policy on both connections. `docs/project/dataplane.md` describes the aliases.
+
+mod aliases;
+pub mod client;
+pub mod protocol;
+pub mod server;
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::Request;
+use hyper::body::Incoming;
+use mesh_helper::server::Drain;
+use mesh_route::{AppProtocol, BackendProtocol};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use self::aliases::{Aliases, Link};
+use self::protocol::Update;
+use crate::forward::{Profile, Record, Subscription, Target, headers};
+use crate::report::{Measurements, Query};
+use crate::serve::clients::ConnectionPermit;
+use crate::serve::exchange::{Download, Exchange};
+use crate::serve::response::Response;
+use crate::serve::{self, Shared};
+
+/// Maximum time that a connection waits for its aliases. The eBPF maps change before the table does.
+const TABLE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The state that all connections share.
+pub struct RequestProxy {
+    aliases: watch::Sender<Aliases>,
+    shared: Shared,
+}
+
+impl RequestProxy {
+    /// Creates a proxy with an empty table. Call this before confining the process, because it reads the descriptor limit.
+    pub fn new() -> Arc<Self> {
+        Arc::new(Self { aliases: watch::Sender::default(), shared: Shared::new(Profile::REQUEST_PROXY) })
+    }
+
+    /// Applies `update` to all further requests, including those on open connections.
+    pub fn configure(&self, update: Update) {
+        self.aliases.send_modify(|aliases| aliases.update(update));
+    }
+
+    pub fn measure(&self, query: Query, subscription: &mut Subscription) -> Measurements {
+        self.shared.measure(query, subscription, |alias| self.aliases.borrow().task(alias))
+    }
+
+    /// Returns the number of open connections from callers.
+    pub fn connections(&self) -> usize {
+        self.shared.clients.connections()
+    }
+
+    /// Accepts connections until `drain` starts. Each connection holds a clone of `drain` until it has closed.
+    pub async fn serve(self: Arc<Self>, listener: TcpListener, drain: Drain) {
+        let aliases = self.aliases.clone();
+        self.shared.maintain(move || aliases.send_modify(Aliases::maintain));
+        while let Some((stream, peer)) = drain.until_stopped(self.shared.accept(&listener)).await {
+            let (proxy, permit) = (Arc::clone(&self), self.shared.clients.admit(peer.ip(), drain.clone()));
+            tokio::spawn(async move { permit.until_shed(Box::pin(proxy.connection(stream, &permit))).await });
+        }
+    }
+
+    async fn connection(self: Arc<Self>, stream: TcpStream, permit: &Arc<ConnectionPermit>) -> Option<()> {
+        let (IpAddr::V4(caller), SocketAddr::V4(frontend)) = (permit.peer(), stream.local_addr().ok()?)
+        else {
+            return None;
+        };
+        let (mut link, mut tables) = (None, self.aliases.subscribe());
+        let resolved = tables.wait_for(|aliases| {
+            link = aliases.link(caller, *frontend.ip());
+            link.is_some()
+        });
+        drop(timeout(TABLE_TIMEOUT, resolved).await);
+        let connection = Arc::new(Connection { proxy: self, permit: Arc::clone(permit), link: link? });
+        let link = &connection.link;
+        permit.set_peer(link.owner.into());
+        let respond = |request| Arc::clone(&connection).respond(request);
+        link.caller_removed
+            .run_until_cancelled(serve::http(stream, permit, link.retired.cancelled(), respond))
+            .await
+    }
+}
+
+/// A caller's connection to one frontend.
+struct Connection {
+    proxy: Arc<RequestProxy>,
+    permit: Arc<ConnectionPermit>,
+    link: Link,
+}
+
+impl Connection {
+    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Download> {
+        let Link { edge, client, address, owner, outbound, balancer, .. } = &self.link;
+        let mut exchange = match Exchange::new(request, &self.permit, (*owner).into()) {
+            Ok(exchange) => exchange,
+            Err(refusal) => return Response::from(refusal).map(Download::new),
+        };
+        let request = Some((&exchange.head, &exchange.upload));
+        exchange.record =
+            Some(Record::new(Some(&self.proxy.shared.meter), Arc::clone(edge), client.clone(), request));
+        let is_grpc = balancer.options.load().ports.get(&edge.port) == Some(&AppProtocol::Grpc);
+        let target = Target {
+            protocol: if is_grpc { BackendProtocol::H2c } else { BackendProtocol::Http },
+            alias: Some(outbound),
+            ..Target::new(self.permit.caller(), (*address).into(), edge.port)
+        };
+        let response = async {
+            exchange.check_support()?;
+            headers::prepare_request(&mut exchange.head, &exchange.upload);
+            exchange.forward(balancer, target).await
+        };
+        let response = response.await;
+        exchange.finish(response)
+    }
+}
