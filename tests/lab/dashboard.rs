@@ -226,3 +226,16 @@ fn dashboard_escapes_logs_and_renders_empty_and_large_clusters() {
     viewer.browser.press("/search_api-25");
     assert_eq!(viewer.browser.run("return document.querySelectorAll('.stack:not([hidden])').length"), 1);
 }
+
+#[test]
+#[ignore = "needs Chromium; run `make test-dashboard`"]
+fn dashboard_shows_requests_by_task_and_method() {
+    let lab = lab_with_tls();
+    lab.must("network create -d overlay net");
+    let create = "service create -q --network net --name";
+    lab.must(&format!("{create} api --replicas 3 --protocol 80/http --retry true mesh/whoami:1"));
+    for (name, path) in [("web", ""), ("report", "status?code=503")] {
+        lab.must(&format!("{create} {name} mesh/whoami:1 get -n 100000 --interval 200ms http://api/{path}"));
+    }
+    Viewer::start(&lab).check("requests", "service?name=api", &["api.3 task", "GET method", "retries: "]);
+}

@@ -15,6 +15,7 @@ use crate::ingress::on;
 use crate::metrics;
 use crate::observe::Background;
 use crate::policy::{inside, lab_with_network, start, start_changing_resolver};
+use crate::team::{add_user, on_client};
 use crate::traffic::{get, whoami};
 
 /// The HTTP status codes that the clients make the server return, in round-robin order.
@@ -200,6 +201,7 @@ fn map_and_vip_inspect_show_task_traffic_and_skew() {
         table.lines().skip(1).map(|row| row.split_whitespace().skip(1).take(3).collect()).collect();
     rows.sort();
     assert_eq!(rows, [["0", "0", "0"], ["100", "10", "1"]], "{table}");
+    assert!(!table.contains("2xx"), "the kernel has no status classes by task: {table}");
 
     let vips: Value = serde_json::from_str(&lab.must("vip inspect web")).unwrap();
     let mut requests =
@@ -207,6 +209,55 @@ fn map_and_vip_inspect_show_task_traffic_and_skew() {
     requests.sort_unstable();
     assert_eq!(requests, [Some(0), Some(100)], "{vips}");
     assert!(vips[0]["Skew"].to_string().contains(skew), "{vips}");
+
+    assert!(!lab.ctl(&["map"]).stderr.contains("--protocol"), "the connection has ended");
+    let _pooled = inside(&lab, &app, || TcpStream::connect((vip("web"), 80)).unwrap());
+    lab.wait("the map to suggest the label", || {
+        lab.ctl(&["map"]).stderr.contains("80/grpc or 80/http").then_some(())
+    });
+}
+
+#[test]
+fn proxied_requests_appear_in_map_metrics_and_watch() {
+    let lab = Lab::with_env("reqmap", &["--nodes", "3", "--managers", "3"], &[("MESHD_TLS_ADDR", "0.0.0.0")]);
+    lab.must("network create -d overlay net");
+    // The watch starts before any proxy does.
+    let watch = Background::start(&lab, &["flow", "watch", "--requests", "-f", "target=shop_web"]);
+    let label = "--label com.docker.stack.namespace=shop";
+    start(&lab, "shop_web", 1, &format!("{label} --replicas 2 --protocol 80/http"));
+    let [app, probe] = ["shop_app", "probe"].map(|name| start(&lab, name, 2, ""));
+    lab.wait_converged();
+    let web = SocketAddrV4::new(inside(&lab, &app, || vip("shop_web")), 80);
+    lab.wait("the watch to reach the proxy", || {
+        inside(&lab, &probe, || whoami(web)).unwrap();
+        watch.output_containing("n2 probe.1 -> shop_web:80 (shop_web.")
+    });
+    inside(&lab, &app, || request_statuses(web, 100));
+    let lines = lab.wait("the watch to show all requests", || {
+        watch.output_containing("GET /status 503 ").filter(|it| it.matches("shop_app.1 ->").count() == 100)
+    });
+    assert!(!lines.contains("code="), "{lines}");
+
+    let shown = lab.wait("the map to show all requests", || {
+        Some(traffic(&lab, "shop_app", "shop_web", 80)["Requests"].take()).filter(|it| it["Proxied"] == 100)
+    });
+    assert_eq!(shown["Responses"], json!([0, 60, 10, 20, 10]), "{shown}");
+    let [methods, tasks] = ["methods", "tasks"].map(|view| lab.must(&format!("map --{view} shop_web")));
+    assert!(methods.contains("GET") && methods.contains("3xx: 10, 4xx: 20, 5xx: 10"), "{methods}");
+    assert_eq!(tasks.matches("2xx: ").count(), 2, "{tasks}");
+    let scraped = lab.client(|| get(on(2, metrics::PORT), "/metrics")).unwrap();
+    let series = r#"mesh_method_responses_total{target="shop_web",method="GET",class="5xx"}"#;
+    assert_eq!(metrics::value(&scraped, series), Some(10.0), "{scraped}");
+    assert!(lab.must("policy learn shop").contains("app:80"));
+
+    assert!(lab.ctl(&["flow", "watch", "--requests", "-f", "kind=vip"]).stderr.contains("kind"));
+    let dir = tempfile::tempdir().unwrap();
+    add_user(&lab, dir.path(), ("bob", "viewer"), 1, "meshctl");
+    for scope in ["", "--local"] {
+        let refused =
+            on_client(&lab, dir.path(), &format!("meshctl --context bob flow watch --requests {scope}"));
+        assert!(refused.code != 0 && refused.stderr.contains("requires the admin role"), "{refused:?}");
+    }
 }
 
 #[test]

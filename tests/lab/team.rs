@@ -9,7 +9,7 @@ use crate::harness::{CmdOutput, Lab, bin, node_name};
 use crate::reach::Session;
 
 /// Runs a script on the client machine, with its own Docker configuration in `dir`.
-fn on_client(lab: &Lab, dir: &Path, script: &str) -> CmdOutput {
+pub fn on_client(lab: &Lab, dir: &Path, script: &str) -> CmdOutput {
     lab.client(|| {
         lab.shell(dir, &format!("unset MESH_HOST DOCKER_HOST; export DOCKER_CONFIG=$PWD/docker\n{script}"))
     })

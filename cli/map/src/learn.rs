@@ -140,6 +140,7 @@ mod tests {
             edge("shop_db", "(other)", 0),
         ];
         let map = ServiceMap {
+            methods: Vec::new(),
             observed_seconds: 7300,
             edges,
             warnings: vec!["node n2 is down".to_owned()],

@@ -14,7 +14,7 @@ use mesh_agent::saved_state::{SavedState, SavedStateFile};
 use mesh_agent::session::{self, CloseReason, SessionSettings, SessionState};
 use mesh_agent::volume_reporter;
 use mesh_api_server::engine::{Attachments, Engine};
-use mesh_api_server::observe::traffic::gateway::GatewayReader;
+use mesh_api_server::observe::traffic::proxies::ProxyReader;
 use mesh_api_server::observe::traffic::recorder::TrafficRecorder;
 use mesh_api_server::remote_api::RemoteApi;
 use mesh_api_server::standalone::StandaloneContainers;
@@ -425,8 +425,8 @@ async fn start_agent(
     let dataplane = Dataplane::open(dataplane_config(config)).await.map_err(DaemonError::dataplane)?;
     let dataplane = Arc::new(dataplane);
     let reader = dataplane.edge_reader().map_err(DaemonError::dataplane)?;
-    let gateway = || GatewayReader::new(mesh_agent::gateway::socket(&config.run_dir));
-    let traffic = reader.map(|reader| TrafficRecorder::new(reader, gateway(), dns_socket(&config.run_dir)));
+    let proxies = || ProxyReader::new(config.run_dir.clone());
+    let traffic = reader.map(|reader| TrafficRecorder::new(reader, proxies(), dns_socket(&config.run_dir)));
     let encryption = Encryption::start(
         &dataplane,
         &config.run_dir,
@@ -469,7 +469,7 @@ async fn start_agent(
     if let Some(recorder) = traffic.clone() {
         essential::spawn("traffic recorder", stop.clone().run_until_cancelled_owned(recorder.run()));
     } else {
-        essential::spawn("gateway limits", stop.clone().run_until_cancelled_owned(gateway().record_limits()));
+        essential::spawn("proxy limits", stop.clone().run_until_cancelled_owned(proxies().record_limits()));
     }
     let images = Some(Arc::new(image_fetcher));
     agent::start(facts, Arc::clone(&runtime), images, network.clone(), file, inbox, stop).await?;

@@ -42,7 +42,7 @@ pub fn page(name: &str, query: &Query, host: &str) -> Option<Markup> {
                     (card("Traffic", &format!("neighbours?name={encoded}"), 2))
                     (card("Incoming traffic in the last hour", &format!("charts?target={encoded}"), 5))
                     (card("Tasks", &format!("tasks?name={encoded}"), 2))
-                    (card("Requests by task and method", &format!("requests?name={encoded}"), 5))
+                    (card("Proxied requests by task and method", &format!("requests?name={encoded}"), 5))
                     (card("Addresses and backends", &format!("addresses?name={encoded}"), 5))
                     (card("Recent logs", &format!("logs?name={encoded}"), 5))
                 },

@@ -147,7 +147,7 @@ pub async fn tasks(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     })
 }
 
-/// Renders the statuses and latencies of a service's requests by task and by method.
+/// Renders the statuses and latencies of a service's proxied requests by task and by method.
 pub async fn requests(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     let map: ServiceMap = daemon.get(&query.service_map_path()).await?;
     let row = |kind: &str, name: &str, requests: &EdgeRequests| {
@@ -159,7 +159,7 @@ pub async fn requests(daemon: &Daemon, query: &Query) -> Result<Markup, String> 
     let methods = map.methods.iter().map(|it| row("method", &it.method, &it.outcomes));
     let rows: Vec<_> = tasks.take(ROWS_MAX).chain(methods).collect();
     Ok(html! {
-        @if rows.is_empty() { (empty("No requests were measured in this period.")) }
+        @if rows.is_empty() { (empty("No request has used a route or a port with --protocol in this period.")) }
         @else { (table(["Name", "Requests", "p50", "p99", "Outcomes"], rows)) }
         @if map.tasks.len() > ROWS_MAX { p.empty { code { "meshctl map --tasks" } " lists all tasks." } }
     })

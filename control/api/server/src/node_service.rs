@@ -327,8 +327,8 @@ impl Node for NodeService {
     }
 
     async fn flows(&self, request: Request<FlowsRequest>) -> Reply<Self::FlowsStream> {
-        let FlowsRequest { filters, follow, limit } = request.into_inner();
-        let flows = flows::local(&self.observe, flows::parse_query(&filters, follow, Some(limit))?).await?;
+        let query = flows::query::FlowQuery::of_leader(request.get_ref()).map_err(ApiError::from)?;
+        let flows = flows::local(&self.observe, query).await?;
         Ok(until_closed(self, flows.map(wire::encode_flow).map(Ok)))
     }
 

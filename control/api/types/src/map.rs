@@ -45,7 +45,7 @@ pub struct TaskTraffic {
     pub opened: u64,
     /// Number of connections that are open now.
     pub open: u64,
-    /// The statuses and latencies of the task's requests. Absent if `Requests` is null.
+    /// The statuses and latencies of the requests that a gateway or request proxy has sent to the task.
     #[serde(skip_serializing_if = "blank")]
     pub outcomes: Option<EdgeRequests>,
 }

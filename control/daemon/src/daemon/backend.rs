@@ -18,8 +18,8 @@ use mesh_api_server::backend::{
 use mesh_api_server::engine::{Engine, SharedNetwork};
 use mesh_api_server::error::ApiError;
 use mesh_api_server::observe::diagnostics;
-use mesh_api_server::observe::flows::node as flows;
 use mesh_api_server::observe::flows::query::FlowQuery;
+use mesh_api_server::observe::flows::{node as flows, requests};
 use mesh_api_server::observe::metrics::Metrics;
 use mesh_api_server::observe::traffic::recorder::TrafficRecorder;
 use mesh_api_server::observe::{paths, view};
@@ -218,6 +218,9 @@ impl ObserveBackend for Daemon {
     }
 
     async fn follow_flows(&self, query: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError> {
+        if query.requests {
+            return Ok(requests::follow(&self.dataplane()?, &self.inner.config.run_dir, query));
+        }
         Ok(flows::follow(&self.dataplane()?, query).await)
     }
 

@@ -4,6 +4,7 @@
 pub(crate) mod cluster;
 pub mod node;
 pub mod query;
+pub mod requests;
 #[cfg(test)]
 mod tests;
 
@@ -50,6 +51,32 @@ pub(crate) async fn of_cluster(State(api): State<ObserveApi>, params: Params) ->
     Ok(json_lines_stream(&api.closing, gather(Nodes::of(&api)?, query_of(&params)?)?))
 }
 
+/// Handles `GET /mesh/v1/requests`.
+///
+/// Streams the requests that end at the node's gateway and request proxy from now on, as one `Flow` per line.
+///
+/// - `filters`: `service` (either end), `caller`, `target` and `port`, in Docker's JSON format.
+pub(crate) async fn requests_of_node(
+    State(api): State<ObserveApi>,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let query = FlowQuery::of_requests(Filters::parse(params.text("filters"))?)?;
+    Ok(json_lines_stream(&api.closing, local(&api, query).await?))
+}
+
+/// Handles `GET /mesh/v1/cluster/requests`.
+///
+/// Streams the requests of all nodes, as one `Flow` per line.
+///
+/// - `filters`: as for `/mesh/v1/requests`. The additional filter `node` selects nodes by hostname or ID.
+pub(crate) async fn requests_of_cluster(
+    State(api): State<ObserveApi>,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let query = FlowQuery::of_requests(Filters::parse(params.text("filters"))?)?;
+    Ok(json_lines_stream(&api.closing, gather(Nodes::of(&api)?, query)?))
+}
+
 /// Returns the flows or flow events of this node.
 pub(crate) async fn local(api: &ObserveApi, query: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError> {
     query.check_nodes(&[])?;
@@ -59,11 +86,10 @@ pub(crate) async fn local(api: &ObserveApi, query: FlowQuery) -> Result<BoxStrea
     Ok(stream::iter(api.backend.flows(query).await?).boxed())
 }
 
-/// Parses and validates a flow query. `filters` is in Docker's JSON format.
-pub(crate) fn parse_query(filters: &str, follow: bool, limit: Option<u64>) -> Result<FlowQuery, ApiError> {
-    Ok(FlowQuery::new(Filters::parse(filters)?, follow, limit)?)
-}
-
 fn query_of(params: &Params) -> Result<FlowQuery, ApiError> {
-    parse_query(params.text("filters"), params.flag("follow"), params.number("limit")?)
+    Ok(FlowQuery::new(
+        Filters::parse(params.text("filters"))?,
+        params.flag("follow"),
+        params.number("limit")?,
+    )?)
 }

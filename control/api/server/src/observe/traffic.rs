@@ -2,7 +2,7 @@
 //!
 //! An *edge* of the map is the traffic from one caller to one port of a target.
 
-pub mod gateway;
+pub mod proxies;
 pub mod recorder;
 mod tasks;
 #[cfg(test)]
@@ -25,6 +25,7 @@ use mesh_api::map::{
 use mesh_core::id::NodeId;
 use mesh_core::object::NodeState;
 use mesh_core::store::Store;
+use mesh_proxy::report::OTHER_METHODS;
 use mesh_rpc::clock::now;
 use mesh_rpc::proto::Document;
 use mesh_traffic::{Counts, Edge, EdgeReport, HISTORY_SECS, METHODS_MAX, MINUTE_SECS, Party, Report};
@@ -40,7 +41,6 @@ use crate::http::extract::Params;
 use crate::http::owner::Owner;
 use crate::http::shares::Shares;
 
-const OTHER_METHODS: &str = "other";
 /// Maximum number of nodes that are queried concurrently.
 const CONCURRENCY: usize = 64;
 /// Timeout for fetching a node's traffic metrics. It is short, so that one hung node does not freeze a live view of the
@@ -154,7 +154,7 @@ pub(crate) async fn map(
     let methods = merge_methods(responses.iter().flat_map(|(_, node)| &node.methods));
     let is_complete = warnings.is_empty();
     let map = merge(&store, responses, warnings);
-    let (tasks, mut skews) = tasks::summarize(&store, services.as_ref(), reports.iter(), window, now());
+    let (tasks, mut skews) = tasks::summarize(&store, services.as_ref(), &reports, &map.edges, window, now());
     // The traffic of a missing node could even out the shares.
     skews.retain(|_| is_complete);
     Ok(JsonResponse(ServiceMap { tasks, methods, skews, ..map }))

@@ -177,6 +177,8 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/mesh/v1/dns", dns::of_node, ThisNode),
     Route::new(GET, "/mesh/v1/dns/questions", dns::dns_queries, ThisNode).endless(Always),
     Route::new(GET, "/mesh/v1/cluster/flows", flows::of_cluster, Leader).endless(FOLLOW).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/requests", flows::requests_of_node, ThisNode).endless(Always),
+    Route::new(GET, "/mesh/v1/cluster/requests", flows::requests_of_cluster, Leader).endless(Always),
     Route::new(GET, "/mesh/v1/cluster/diagnostics", diagnostics::of_cluster, Leader).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/policy", policy::list, Leader).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/routes", routes::list, Leader).open_to(Viewer).verbatim(),

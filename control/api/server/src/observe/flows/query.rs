@@ -13,6 +13,9 @@ use crate::observe::view::{event_name, kind_name, protocol_name, state_name};
 /// Maximum number of network flows that the API returns for one list request.
 const LIST_MAX: usize = 20_000;
 
+/// The filter with which the leader selects requests. An older node refuses it, whereas it would ignore a new field.
+const REQUESTS: &str = "requests";
+
 /// The flow filters that accept only a fixed set of values. Each entry holds a filter's name and its allowed values.
 const ENUM_FILTERS: [(&str, &[&str]); 4] = [
     ("kind", &["vip", "direct", "published", "egress"]),
@@ -27,6 +30,8 @@ pub struct FlowQuery {
     filters: Filters,
     /// Whether to stream future events instead of listing the current flows.
     pub follow: bool,
+    /// Whether the events are the requests of the proxies, which only admins may see.
+    pub requests: bool,
     /// Maximum number of flows to list.
     pub limit: usize,
 }
@@ -53,7 +58,23 @@ impl FlowQuery {
         filters.check_each("address", |text| Ipv4Addr::from_str(text).is_ok())?;
         filters.check_each("port", |text| u16::from_str(text).is_ok())?;
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(LIST_MAX).min(LIST_MAX);
-        Ok(Self { filters, follow, limit })
+        Ok(Self { filters, follow, requests: false, limit })
+    }
+
+    /// Creates a query for request events. Fails if a filter is invalid or does not apply to requests.
+    pub(super) fn of_requests(filters: Filters) -> Result<Self, FilterError> {
+        filters.check(&["node", "service", "caller", "target", "port"])?;
+        Ok(Self { requests: true, ..Self::new(filters, true, None)? })
+    }
+
+    /// Parses and validates the leader's request to this node.
+    pub(crate) fn of_leader(request: &FlowsRequest) -> Result<Self, FilterError> {
+        let mut filters = Filters::parse(&request.filters)?;
+        if filters.get(REQUESTS).is_none() {
+            return Self::new(filters, request.follow, Some(request.limit));
+        }
+        filters.remove(REQUESTS);
+        Self::of_requests(filters)
     }
 
     /// Fails if a `node` filter matches none of `nodes`.
@@ -70,6 +91,9 @@ impl FlowQuery {
     pub(super) fn request(&self, limit: usize) -> FlowsRequest {
         let mut filters = self.filters.clone();
         filters.remove("node");
+        if self.requests {
+            filters.add(REQUESTS, "true");
+        }
         FlowsRequest { filters: filters.to_json(), follow: self.follow, limit: limit as u64 }
     }
 
@@ -79,6 +103,13 @@ impl FlowQuery {
 
     pub(super) fn wants_event(&self, record: &FlowRecord) -> bool {
         self.has("event", event_name(record.event)) && self.wants_path(&record.path)
+    }
+
+    pub(super) fn wants_request(&self, caller: &str, target: &str, port: u16) -> bool {
+        (self.has("service", caller) || self.has("service", target))
+            && self.has("caller", caller)
+            && self.has("target", target)
+            && self.filters.any("port", |text| text.parse() == Ok(port))
     }
 
     fn wants_path(&self, path: &FlowPath) -> bool {

@@ -162,3 +162,12 @@ async fn flow_stream_warns_once_per_outage_and_ends_on_leader_change() {
         ]
     );
 }
+
+#[test]
+fn requests_cannot_be_selected_through_flow_filters() {
+    assert!(query("requests=true", true).is_err() && query("event=request", true).is_err());
+    let requests = |json| FlowQuery::of_requests(Filters::parse(json).unwrap());
+    assert!(requests(r#"{"kind":["vip"]}"#).is_err());
+    let sent = FlowQuery::of_leader(&requests(r#"{"target":["db"]}"#).unwrap().request(0)).unwrap();
+    assert!(sent.requests && sent.wants_request("app", "db", 80) && !sent.wants_request("db", "app", 80));
+}

@@ -1,4 +1,4 @@
-//! Records this node's traffic history for the service map. The dataplane and the gateway provide the samples, and the
+//! Records this node's traffic history for the service map. The dataplane and the proxies provide the samples, and the
 //! DNS server provides the names of external destinations.
 
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::gateway::GatewayReader;
+use super::proxies::ProxyReader;
 
 /// Time between two periodic readings of the eBPF counters. [`TrafficRecorder::read`] also reads them on demand.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,7 +62,7 @@ impl Recording<'_> {
 
 struct Recorder {
     reader: EdgeReader,
-    gateway: GatewayReader,
+    proxies: ProxyReader,
     history: History,
     tasks: History,
     methods: History,
@@ -78,12 +78,12 @@ struct Recorder {
 
 impl TrafficRecorder {
     /// Creates an empty history. `dns_socket` is the control socket of the node's DNS server.
-    pub fn new(reader: EdgeReader, gateway: GatewayReader, dns_socket: PathBuf) -> Self {
+    pub fn new(reader: EdgeReader, proxies: ProxyReader, dns_socket: PathBuf) -> Self {
         let started = (Duration::from_nanos(clock::now().0), Instant::now());
         let history = History::new(started.0.as_secs());
         Self(Arc::new(Mutex::new(Recorder {
             reader,
-            gateway,
+            proxies,
             history,
             tasks: History::new(started.0.as_secs()),
             methods: History::new(started.0.as_secs()),
@@ -121,14 +121,16 @@ impl TrafficRecorder {
         let Ok((gauges, mut recorder)) = walk.await else { return };
         let gauges = gauges.inspect_err(|error| tracing::warn!(%error, "cannot count the open connections"));
         let has_gauges = gauges.is_ok();
-        let (tasks, mut edges): (Vec<_>, Vec<_>) = gauges
-            .unwrap_or_default()
-            .into_iter()
-            .chain(recorder.gateway.gauges.clone())
-            .partition(is_of_task);
+        let mut edges = gauges.unwrap_or_default();
+        edges.extend(recorder.proxies.gauges());
+        recorder
+            .tasks
+            .set_gauges(edges.extract_if(.., |it| matches!(it.edge.target, Party::Task(_))).collect());
+        recorder
+            .methods
+            .set_gauges(edges.extract_if(.., |it| matches!(it.edge.target, Party::Method(_))).collect());
         recorder.resolve_names(&mut edges).await;
         recorder.history.set_gauges(edges);
-        recorder.tasks.set_gauges(tasks);
         recorder.has_gauges = has_gauges;
     }
 
@@ -162,10 +164,6 @@ impl TrafficRecorder {
     }
 }
 
-fn is_of_task(sample: &Sample) -> bool {
-    matches!(sample.edge.target, Party::Task(_))
-}
-
 impl Recorder {
     fn now(&self) -> u64 {
         (self.started.0 + self.started.1.elapsed()).as_secs()
@@ -173,7 +171,7 @@ impl Recorder {
 
     async fn record(&mut self, mut samples: Vec<Sample>) {
         self.resolve_names(&mut samples).await;
-        samples.extend(self.gateway.read().await);
+        samples.extend(self.proxies.read().await);
         let now = self.now();
         for sample in samples {
             let history = match sample.edge.target {

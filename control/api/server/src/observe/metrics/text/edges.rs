@@ -21,31 +21,32 @@ fn seconds(micros: u64) -> f64 {
 }
 
 /// Returns `task`, `method` or `edge`.
-fn subject(edge: &Edge) -> &'static str {
+fn subject_of(edge: &Edge) -> &'static str {
     if matches!(edge.target, Party::Task(_) | Party::Method(_)) { edge.target.kind() } else { "edge" }
 }
 
 pub(super) fn write(to: &mut Families<'_>, totals: &[(Edge, Counts)]) -> fmt::Result {
-    let mut omitted = totals.len();
-    for (name, limit) in [("edge", EDGES_MAX), ("task", PARTS_MAX), ("method", PARTS_MAX)] {
-        let mut listed: Vec<_> =
-            totals.iter().filter(|(edge, _)| subject(edge) == name).take(limit).collect();
-        omitted -= listed.len();
-        if name == "edge" {
+    for (subject, limit) in [("edge", EDGES_MAX), ("task", PARTS_MAX), ("method", PARTS_MAX)] {
+        let mut all = totals.iter().filter(|(edge, _)| subject_of(edge) == subject);
+        let mut listed: Vec<_> = all.by_ref().take(limit).collect();
+        let help = format!(
+            "Number of {subject}s of the service map without series. A node exports at most {limit}."
+        );
+        to.one(&format!("mesh_{subject}s_omitted"), &help, &ConstGauge::new(all.count() as u64))?;
+        if subject == "edge" {
             write_connections(to, &listed)?;
         }
         listed.retain(|(_, counts)| counts.is_http());
-        write_requests(to, name, &listed)?;
+        write_requests(to, subject, &listed)?;
         listed.retain(|(_, counts)| counts.proxied != 0);
-        write_proxied(to, name, &listed)?;
+        write_proxied(to, subject, &listed)?;
     }
-    let help = "Number of edges, tasks and methods without series. A node exports at most 500, 200 and 200.";
-    to.one("mesh_edges_omitted", help, &ConstGauge::new(omitted as u64))
+    Ok(())
 }
 
 /// Returns the Prometheus labels that identify an edge, task or method, followed by `extra`.
 fn edge_labels(edge: &Edge, extra: Option<(&'static str, &str)>) -> Vec<(&'static str, String)> {
-    let own = match subject(edge) {
+    let own = match subject_of(edge) {
         "edge" => vec![
             ("caller", edge.caller.to_string()),
             ("target", edge.target.to_string()),
