@@ -2,6 +2,7 @@
 //! when meshd exits.
 
 pub(crate) mod maps;
+pub(crate) mod mirror;
 pub(crate) mod names;
 pub mod object;
 pub(crate) mod pins;

@@ -22,7 +22,7 @@ use crate::bpf::takeover::take_over;
 use crate::bpf::xdp::{XdpMode, XdpStatus};
 use crate::counters::{Counters, read_counters};
 use crate::desired::{DesiredState, EndpointId, Location};
-use crate::devices::{dns_netns, gateway_netns};
+use crate::devices::{dns_netns, gateway_netns, proxy_netns};
 use crate::early_fragments::Reorderer;
 use crate::edges::{self, EdgeReader, Workloads};
 use crate::error::{ApplyErrors, DataplaneError};
@@ -36,6 +36,7 @@ use crate::paths::{PathStatuses, Paths};
 use crate::policy::{self, Connection, PolicyCount, Verdict};
 use crate::probes::{ProbeResults, Probes};
 use crate::reconciler::{Applied, Reconciler, Report};
+use crate::steering::{self, ProxyAliases};
 use crate::vips::{self, VipView};
 
 /// Maximum number of flow records buffered for a slow subscriber. Older records are dropped.
@@ -98,6 +99,7 @@ pub struct Dataplane {
     pins: Pins,
     run_dir: PathBuf,
     applied: watch::Receiver<Applied>,
+    proxy_aliases: watch::Receiver<ProxyAliases>,
     healed: Arc<AtomicU64>,
     records: broadcast::Sender<FlowRecord>,
     collector: Collector,
@@ -139,6 +141,7 @@ impl Dataplane {
         let map_ids = programs.map_ids();
         let reconciler = Reconciler::new(&netns, &run_dir, programs, maps, attached, config.xdp)?;
         let (applied, healed) = (reconciler.applied.subscribe(), Arc::clone(&reconciler.healed));
+        let proxy_aliases = reconciler.steering.aliases.subscribe();
         let reconciler = Arc::new(Mutex::new(reconciler));
         let (records, _) = broadcast::channel(FLOW_RECORD_BUFFER);
         let ring = pins.open(mesh_abi::map::FLOW_RECORDS)?;
@@ -181,6 +184,7 @@ impl Dataplane {
             pins,
             run_dir,
             applied,
+            proxy_aliases,
             healed,
             records,
             collector,
@@ -200,7 +204,10 @@ impl Dataplane {
     /// Invalid entries in `state` are skipped and listed in [`Report::left_out`]. If a task's endpoint cannot be
     /// created, the rest of the state is still applied and the error is returned. The [crate documentation](crate)
     /// explains how a change reaches the BPF maps.
-    pub async fn apply(&self, state: DesiredState) -> Result<Report, ApplyErrors> {
+    pub async fn apply(&self, mut state: DesiredState) -> Result<Report, ApplyErrors> {
+        if state.request_proxy {
+            steering::add_proxy(&mut state, self.request_proxy_netns());
+        }
         if let Some(workloads) = &self.workloads {
             workloads.learn(&state);
         }
@@ -351,6 +358,17 @@ impl Dataplane {
     /// while the applied state [has a gateway](DesiredState::has_gateway).
     pub fn gateway_netns(&self) -> PathBuf {
         gateway_netns(&self.run_dir)
+    }
+
+    /// Returns the path of the network namespace in which the request proxy listens on
+    /// [`crate::desired::REQUEST_PROXY_PORT`]. The namespace exists while [`DesiredState::request_proxy`] is set.
+    pub fn request_proxy_netns(&self) -> PathBuf {
+        proxy_netns(&self.run_dir)
+    }
+
+    /// Subscribes to the aliases of the applied state. They also change if a resync recreates a task's interface.
+    pub fn proxy_aliases(&self) -> watch::Receiver<ProxyAliases> {
+        self.proxy_aliases.clone()
     }
 
     /// Removes everything that the dataplane owns on this node: programs, maps, interfaces, the DNS namespace and port

@@ -13,12 +13,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU16;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use ipnet::IpNet;
 use mesh_abi::net::GATEWAY_ENDPOINTS;
+pub use mesh_abi::proxy::{PROXY_ENDPOINT, PROXY_PORT as REQUEST_PROXY_PORT};
 use mesh_policy::Policy;
 use serde::{Deserialize, Serialize};
 
@@ -81,6 +83,10 @@ pub struct DesiredState {
     /// Published ports on other nodes that local tasks may not use.
     #[serde(default)]
     pub guarded: Vec<GuardedPort>,
+    /// Whether the [request proxy's namespace](crate::Dataplane::request_proxy_netns) exists. Without it, the kernel
+    /// balances all connections.
+    #[serde(default)]
+    pub request_proxy: bool,
 }
 
 impl DesiredState {
@@ -287,6 +293,10 @@ pub struct LocalEndpoint {
     pub policy: Option<Policy>,
 }
 
+/// Source ports of the request proxy's connections, which are below a task's default ephemeral ports. A connection that
+/// collides with one of its caller's gets another port.
+pub const REQUEST_PROXY_SOURCE_PORTS: RangeInclusive<u16> = 5_000..=32_767;
+
 /// Address to which tasks send DNS queries.
 pub const DNS_SERVER: Ipv4Addr = Ipv4Addr::new(169, 254, 53, 53);
 
@@ -336,6 +346,17 @@ pub struct Vip {
     pub backends: BTreeSet<EndpointId>,
     #[serde(default)]
     pub balancing: Balancing,
+    #[serde(default)]
+    pub proxied: Option<Proxied>,
+}
+
+/// The TCP ports of a VIP whose new connections go to the request proxy while it listens. The proxy may connect to these
+/// ports of every endpoint of the VIP's service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Proxied {
+    pub ports: BTreeSet<u16>,
+    /// Network policy of the service, with all rules of `mesh.allow` and `mesh.clients`.
+    pub policy: Option<Policy>,
 }
 
 /// IP addresses of a service's former tasks in one network. New TCP connections to these addresses go to the service's

@@ -10,9 +10,10 @@ use std::path::{Path, PathBuf};
 use ipnet::{IpNet, Ipv4Net};
 use mesh_abi::addressing::{DOCKER_DNS_SERVER, HOST_DEVICE_MAC, TASK_CLIENT};
 use mesh_abi::net::GATEWAY_ENDPOINTS;
+use mesh_abi::proxy::{FRONTEND_ALIASES, OUTBOUND_ALIASES, PROXY_ENDPOINT};
 
 use crate::bpf::sys;
-use crate::desired::{DNS_SERVER, DesiredState, EndpointId, Location};
+use crate::desired::{DNS_SERVER, DesiredState, EndpointId, Location, REQUEST_PROXY_SOURCE_PORTS};
 use crate::interface_names;
 use crate::netlink::{Link, LinkKind, Mac, Netlink, NetlinkError, Route, Veth, VethEnd, Vxlan};
 use crate::netns::Netns;
@@ -194,6 +195,8 @@ impl Devices {
         self.netlink.delete_link(&host).await?;
         let netns = if id >= GATEWAY_ENDPOINTS {
             create_gateway_netns(&device.netns)?
+        } else if id == PROXY_ENDPOINT {
+            create_proxy_netns(&device.netns).await?
         } else {
             Netns::open(&device.netns)?
         };
@@ -278,6 +281,32 @@ fn create_gateway_netns(path: &Path) -> Result<Netns, DeviceError> {
     let netns = Netns::open_or_create(path)?;
     let settings = [("net/ipv4/ip_local_port_range", "1024 65535"), ("net/ipv4/tcp_tw_reuse", "1")];
     sysctl::write_existing(&netns, &settings)?;
+    Ok(netns)
+}
+
+/// Returns the path at which the request proxy's namespace is bind-mounted.
+pub fn proxy_netns(run_dir: &Path) -> PathBuf {
+    run_dir.join("netns").join("mesh-proxy")
+}
+
+/// Creates the request proxy's namespace if it does not exist.
+async fn create_proxy_netns(path: &Path) -> Result<Netns, DeviceError> {
+    let netns = Netns::open_or_create(path)?;
+    let ports = format!("{} {}", REQUEST_PROXY_SOURCE_PORTS.start(), REQUEST_PROXY_SOURCE_PORTS.end());
+    let settings = [
+        ("net/ipv4/ip_local_port_range", ports.as_str()),
+        ("net/ipv4/tcp_tw_reuse", "1"),
+        ("net/ipv4/tcp_syncookies", "1"),
+        ("net/ipv4/tcp_keepalive_time", "30"),
+        ("net/ipv4/tcp_keepalive_intvl", "10"),
+        ("net/ipv4/tcp_keepalive_probes", "6"),
+    ];
+    sysctl::write_existing(&netns, &settings)?;
+    // An address on `lo` makes its whole subnet local.
+    let inside = Netlink::open(&netns)?;
+    for (first, bits) in [(FRONTEND_ALIASES, 8), (OUTBOUND_ALIASES, 6)] {
+        inside.add_address("lo", Ipv4Net::new_assert((first + 1).into(), bits).into()).await?;
+    }
     Ok(netns)
 }
 

@@ -193,6 +193,8 @@ impl EdgeReader {
     }
 
     /// Returns the numbers of open and waiting TCP connections for each edge and task. Walks the conntrack table.
+    ///
+    /// A connection to the request proxy counts only for its edge, and a connection from the proxy only for its task.
     pub fn gauges(&self) -> Result<Vec<Sample>, BpfMapError> {
         #[expect(clippy::cast_possible_truncation, reason = "`Flow::sent_at` has only the low 32 bits")]
         let now = (monotonic_now() / 1000) as u32;
@@ -207,8 +209,10 @@ impl EdgeReader {
                 let client =
                     if is(Kind::Published) { client_group(outside_caller(key.tuple.src.get())) } else { 0 };
                 let address = is(Kind::Egress).then_some(key.tuple.dst.get());
+                let proxied = is(Kind::ToProxy).then_some(flow.service);
+                let port = if is(Kind::ToProxy) { key.tuple.dport } else { flow.rewrite.dport };
                 let counts = groups
-                    .entry((caller, client, flow.backend, address, flow.rewrite.dport.get()))
+                    .entry((caller, client, flow.backend, address, port.get(), proxied, is(Kind::FromProxy)))
                     .or_default();
                 // A request that was sent during the walk has a negative age.
                 let age = u128::try_from(now.wrapping_sub(flow.sent_at).cast_signed()).unwrap_or(0);
@@ -218,13 +222,20 @@ impl EdgeReader {
             true
         })?;
         let (endpoints, mut edges) = (self.workloads.lock().endpoints.clone(), BTreeMap::<_, Counts>::new());
-        for ((caller, client, backend, address, port), counts) in groups {
+        let services = Arc::clone(&self.applied.borrow().services);
+        for ((caller, client, backend, address, port, proxied, is_from_proxy), counts) in groups {
             let caller = caller.map_or(Some(Party::Outside), |id| Some(party(endpoints.get(&id)?).0));
             let Some((caller, backend)) = caller.zip(endpoints.get(&backend)) else { continue };
             let (target, version) = if let Some(address) = address {
                 (Party::External(Ipv4Addr::from(address).to_string()), 0)
+            } else if let Some(service) = proxied {
+                let Some(name) = services.name(service) else { continue };
+                (Party::Service(name.to_owned()), 0)
             } else {
                 edges.entry((task_edge(backend), 0, 0)).or_default().add(&counts);
+                if is_from_proxy {
+                    continue;
+                }
                 party(backend)
             };
             edges

@@ -12,6 +12,7 @@ mod task_sockets;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use mesh_abi::conntrack::{Kind, State, TCP, Tuple, UDP};
+use mesh_abi::proxy::{PROXY_ENDPOINT, PROXY_VNI};
 use serde::Serialize;
 
 use crate::desired::{EndpointId, Protocol, Vni};
@@ -98,6 +99,18 @@ pub struct FlowPath {
 }
 
 impl FlowPath {
+    /// Replaces the request proxy's aliases. `translated` is the flow as its target receives it. Returns `None` for a
+    /// packet from the proxy whose caller `opener` is unknown.
+    fn without_aliases(mut self, applied: &Applied, opener: EndpointId, translated: &Tuple) -> Option<Self> {
+        if self.network == Some(PROXY_VNI) {
+            let caller = applied.state.as_ref()?.endpoints.get(&opener)?;
+            (self.network, self.client) = (Some(caller.vni), source(translated));
+        } else if self.endpoint == PROXY_ENDPOINT {
+            self.backend = self.frontend;
+        }
+        Some(self)
+    }
+
     /// Fills in the service and task names of the client `opener` and the server `target`. An endpoint ID of 0 means
     /// that the endpoint is unknown.
     fn with_names(mut self, applied: &Applied, opener: EndpointId, target: EndpointId) -> Self {
@@ -180,6 +193,8 @@ fn kind(number: u8) -> Option<FlowKind> {
         (Kind::Direct, FlowKind::Direct),
         (Kind::Published, FlowKind::Published),
         (Kind::Egress, FlowKind::Egress),
+        (Kind::ToProxy, FlowKind::Vip),
+        (Kind::FromProxy, FlowKind::Direct),
     ]
     .into_iter()
     .find_map(|(raw, kind)| (raw as u8 == number).then_some(kind))

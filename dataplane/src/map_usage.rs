@@ -62,7 +62,7 @@ impl MapUsage {
             vip_backends: state.vips.iter().map(|vip| vip.backends.len() as u64).sum(),
             published_ports: state.published.len() as u64,
             published_backends: state.published.iter().map(|port| port.backends.len() as u64).sum(),
-            local_endpoints: local as u64,
+            local_endpoints: (local as u64).saturating_sub(state.request_proxy.into()),
             remote_endpoints: (state.endpoints.len() - local) as u64,
             flow_tables,
             ..Self::default()

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::bpf::maps::Hash;
 use crate::bpf::pins::{BpfMapError, Pins};
 use crate::bpf::sys;
-use crate::desired::{DesiredState, EndpointId, Location, PublishedPort};
+use crate::desired::{DesiredState, EndpointId, Location};
 use crate::plan::{fnv1a, guarded_ports};
 
 // During an update, a map entry holds both the old and the new rules for a peer. Each set can include one implicit
@@ -133,12 +133,10 @@ fn changes(old: &Entries, new: &Entries) -> Vec<(RuleKey, Option<RuleEntry>)> {
     additions
 }
 
-/// Returns the policies that a node needs, by ID. `state` must contain all local endpoints and guarded ports.
-pub(crate) fn wanted<'a>(
-    state: &'a DesiredState,
-    published: &'a [PublishedPort],
-) -> BTreeMap<u64, &'a Policy> {
-    let of_ports = published.iter().filter_map(|port| port.policy.as_ref());
+/// Returns the policies that a node needs, by ID. `state` is a part of `whole` with all local endpoints and guarded
+/// ports.
+pub(crate) fn wanted<'a>(state: &'a DesiredState, whole: &'a DesiredState) -> BTreeMap<u64, &'a Policy> {
+    let of_ports = whole.published.iter().filter_map(|port| port.policy.as_ref());
     let of_ports = of_ports.chain(state.guarded.iter().map(|port| &port.policy));
     // A published port carries only a part of a policy. Collect the local tasks' policies last, so
     // that a complete policy overwrites the partial one.
@@ -146,7 +144,8 @@ pub(crate) fn wanted<'a>(
         Location::Local(local) => local.policy.as_ref(),
         Location::Remote(_) => None,
     });
-    of_ports.chain(of_tasks).map(|policy| (policy.id, policy)).collect()
+    let of_vips = whole.vips.iter().filter_map(|vip| vip.proxied.as_ref()?.policy.as_ref());
+    of_ports.chain(of_vips).chain(of_tasks).map(|policy| (policy.id, policy)).collect()
 }
 
 /// Reports to `meshctl doctor` which parts of `state` do not fit in the maps of guarded ports.
@@ -307,7 +306,7 @@ pub(crate) fn counts(pins: &Pins, state: &DesiredState) -> Result<Vec<PolicyCoun
     let counters: HashMap<CounterKey, u64> =
         Hash::<CounterKey, u64>::open(pins, map::POLICY_COUNTERS)?.read_all()?;
     let mut counts = Vec::new();
-    for (id, policy) in wanted(state, &state.published).into_iter().filter(|(_, it)| it.service != GATEWAY) {
+    for (id, policy) in wanted(state, state).into_iter().filter(|(_, it)| it.service != GATEWAY) {
         for list in &policy.lists {
             for (number, verdict) in Verdict::all(list) {
                 let key = |scope| CounterKey { policy: id, scope: scope as u32, verdict: number };

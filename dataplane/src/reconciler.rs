@@ -22,7 +22,7 @@ use crate::bpf::pins::Pins;
 use crate::bpf::programs::Programs;
 use crate::bpf::xdp::{XdpMode, XdpStatus};
 use crate::desired::{DesiredState, Encryption, EndpointId};
-use crate::devices::{DeviceError, Devices, gateway_netns, set_host_sysctls};
+use crate::devices::{DeviceError, Devices, gateway_netns, proxy_netns, set_host_sysctls};
 use crate::error::{ApplyErrors, DataplaneError};
 use crate::held_ports::HeldPorts;
 use crate::host;
@@ -35,6 +35,7 @@ use crate::plan::{
 };
 use crate::policy::PolicyMaps;
 use crate::reserved_ports::ReservedPorts;
+use crate::steering::Steering;
 use crate::validate::{Problem, remove_invalid};
 
 /// Maximum number of endpoints created or configured concurrently.
@@ -85,6 +86,7 @@ pub struct Reconciler {
     programs: Programs,
     maps: Maps,
     policies: PolicyMaps,
+    pub steering: Steering,
     /// BPF maps holding the DNS records with which the eBPF programs answer queries.
     pub names: NameMaps,
     reserved_ports: ReservedPorts,
@@ -141,6 +143,7 @@ impl Reconciler {
             programs,
             maps,
             policies: PolicyMaps::open(&pins)?,
+            steering: Steering::open(&pins)?,
             names: NameMaps::open(&pins)?,
             tunnel_mtus: host_interfaces::tunnel_mtus(&pins)?,
             pins,
@@ -252,6 +255,7 @@ impl Reconciler {
     fn clear_cache(&mut self) {
         (self.cached_devices, self.cached_maps, self.cached_interfaces) = (None, None, None);
         self.policies.clear_cache();
+        self.steering.clear_cache();
     }
 
     /// Updates the kernel to match the most recent desired state. `part` describes an incremental change to that state.
@@ -299,7 +303,7 @@ impl Reconciler {
         };
         let interfaces = HostInterfaces { indexes, tunnel_mtus: self.tunnel_mtus.clone(), ..interfaces };
         // Install the policies first, so that no endpoint or published port refers to a missing policy.
-        let policies = crate::policy::wanted(&state, &whole.published);
+        let policies = crate::policy::wanted(&state, &whole);
         errors.extend(self.install_policies(&policies, &state));
         match self.update_maps(&state, replaced.as_ref(), &interfaces, &mut report) {
             Ok(()) => errors.extend(self.policies.remove_others(&policies).err().map(DataplaneError::from)),
@@ -310,7 +314,6 @@ impl Reconciler {
             errors.extend(self.maps.invalidate_flow_cache().err().map(DataplaneError::from));
         }
         self.follow_tunnel_uplink(&state.node, &interfaces);
-        self.cached_interfaces = Some(interfaces);
 
         for operation in plan::finish_devices(&observed, &desired) {
             if let DeviceOperation::SwitchOn(own) = operation
@@ -323,8 +326,10 @@ impl Reconciler {
             let done = self.change_device(&operation).await;
             record(done, &operation, &mut observed, &mut report, &mut errors);
         }
-        if (is_uncached || !report.devices.is_empty()) && !whole.has_gateway() {
-            errors.extend(self.delete_gateway_netns().err());
+        errors.extend(self.steer(&whole, &interfaces).await.err());
+        self.cached_interfaces = Some(interfaces);
+        if is_uncached || !report.devices.is_empty() {
+            errors.extend(self.delete_unused_namespaces(Some(&whole)));
         }
         errors.extend(self.reserve_ports(&whole).err());
         errors.extend(self.held_ports.set(&whole.published).err().map(DataplaneError::from));
@@ -336,8 +341,12 @@ impl Reconciler {
         ApplyErrors::check(report, errors)
     }
 
-    fn delete_gateway_netns(&self) -> Result<bool, DataplaneError> {
-        Ok(Netns::delete(&gateway_netns(&self.run_dir)).map_err(DeviceError::from)?)
+    /// Deletes the namespaces of the gateway and the request proxy, unless `state` needs them.
+    fn delete_unused_namespaces(&self, state: Option<&DesiredState>) -> Vec<DataplaneError> {
+        let gateway = state.is_none_or(|it| !it.has_gateway()).then(|| gateway_netns(&self.run_dir));
+        let proxy = state.is_none_or(|it| !it.request_proxy).then(|| proxy_netns(&self.run_dir));
+        let errors = gateway.iter().chain(&proxy).filter_map(|path| Netns::delete(path).err());
+        errors.map(|error| DeviceError::from(error).into()).collect()
     }
 
     fn reserve_ports(&self, state: &DesiredState) -> Result<(), DataplaneError> {
@@ -451,7 +460,7 @@ impl Reconciler {
         errors.extend(self.reserved_ports.clear());
         errors.extend(self.held_ports.set(&[]).err().map(DataplaneError::from));
         errors.extend(self.pins.remove_all().into_iter().map(DataplaneError::from));
-        errors.extend(self.delete_gateway_netns().err());
+        errors.extend(self.delete_unused_namespaces(None));
         let folder = self.run_dir.join("netns");
         if fs::read_dir(&folder).is_ok_and(|mut entries| entries.next().is_none()) {
             errors.extend(host::remove_dir(&folder).err().map(DataplaneError::from));

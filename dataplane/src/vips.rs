@@ -23,6 +23,8 @@ pub struct VipView {
     pub service: String,
     /// Backends that accept new flows.
     pub backends: Vec<BackendView>,
+    /// Ports of the VIP that are balanced by request.
+    pub proxied: Vec<u16>,
 }
 
 /// A backend that accepts new flows.
@@ -48,6 +50,7 @@ pub fn vips(state: &DesiredState) -> Vec<VipView> {
         port: None,
         service: vip.service.clone(),
         backends: backends(&vip.backends),
+        proxied: vip.proxied.iter().flat_map(|it| &it.ports).copied().collect(),
     });
     let published = state.published.iter().map(|port| VipView {
         network: None,
@@ -56,6 +59,7 @@ pub fn vips(state: &DesiredState) -> Vec<VipView> {
         port: Some((port.published.get(), port.protocol)),
         service: port.service.clone(),
         backends: backends(&port.backends),
+        proxied: Vec::new(),
     });
     vips.chain(published).collect()
 }

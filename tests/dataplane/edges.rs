@@ -85,6 +85,7 @@ async fn task_in_two_networks_is_reachable_in_both() {
         address: vip.into(),
         service: "inner".to_owned(),
         backends,
+        proxied: None,
         ..world.vips[0]
     });
     world.apply().await;

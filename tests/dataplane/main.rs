@@ -21,6 +21,7 @@ mod ownership;
 mod path_checks;
 mod paths;
 mod policy;
+mod proxy;
 mod takeover;
 mod traffic;
 mod upgrade;

@@ -98,10 +98,15 @@ pub fn tcp(netns: &Netns, to: (Ipv4Addr, u16)) -> std::io::Result<EchoConnection
 
 /// Connects from source `port` in `netns` to a `tcp_server` and reads its greeting.
 pub fn tcp_from(netns: &Netns, port: u16, to: (Ipv4Addr, u16)) -> std::io::Result<EchoConnection> {
+    tcp_bound(netns, SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, port), to)
+}
+
+/// Connects from the address `from` in `netns` to a `tcp_server` and reads its greeting.
+pub fn tcp_bound(netns: &Netns, from: SocketAddrV4, to: (Ipv4Addr, u16)) -> std::io::Result<EchoConnection> {
     let connect = || -> std::io::Result<EchoConnection> {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP))?;
         socket.set_reuse_address(true)?;
-        socket.bind(&SockAddr::from(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, port)))?;
+        socket.bind(&SockAddr::from(from))?;
         socket.connect_timeout(&SockAddr::from(SocketAddrV4::new(to.0, to.1)), TIMEOUT)?;
         let stream = TcpStream::from(socket);
         stream.set_read_timeout(Some(TIMEOUT))?;

@@ -249,6 +249,7 @@ impl World {
             service: "web".to_owned(),
             backends: backends.clone(),
             balancing: Balancing::default(),
+            proxied: None,
         });
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             self.published.push(PublishedPort {
@@ -303,6 +304,7 @@ impl World {
             unproven_peers: BTreeSet::new(),
             peer_addresses: BTreeSet::new(),
             guarded: Vec::new(),
+            request_proxy: self.vips.iter().any(|vip| vip.proxied.is_some()),
             probed: BTreeSet::new(),
             networks: self.networks.clone(),
             endpoints: self.tasks.iter().map(|task| (task.id, self.endpoint(task, node))).collect(),
@@ -340,6 +342,7 @@ impl World {
                 address: address(1_000_000 + number),
                 service: format!("service-{number}"),
                 backends: (100 + number * 10..110 + number * 10).collect(),
+                proxied: None,
                 ..state.vips[0]
             });
         }

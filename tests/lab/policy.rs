@@ -213,8 +213,20 @@ fn random_rules_give_expected_verdicts_in_traffic_and_explain() {
         (":79/udp", [false; 2]),
     ];
     let (lab, mut random) = (lab_with_network("model"), StdRng::seed_from_u64(29));
-    let tasks: Vec<_> =
-        [1, 2].into_iter().cycle().zip(NAMES).map(|(node, name)| start(&lab, name, node, "")).collect();
+    let options = |name: &str| if name.ends_with('1') { "--protocol 80/http" } else { "" };
+    let tasks: Vec<_> = [1, 2]
+        .into_iter()
+        .cycle()
+        .zip(NAMES)
+        .map(|(node, name)| start(&lab, name, node, options(name)))
+        .collect();
+    for task in &tasks[..2] {
+        lab.wait("a connection to the request proxy", || {
+            assert!(calls(&lab, task, "a1"));
+            let flows = lab.ctl_on(task.node, &["flow", "ls", "--local"]).ok();
+            flows.contains("proxy").then_some(())
+        });
+    }
     let mut counts = [0; 2];
     while counts[0] + counts[1] < count(100, 2_000) {
         let mut rule = || {

@@ -47,6 +47,7 @@ mod network;
 mod owners;
 mod policy;
 mod probes;
+mod proxy;
 mod published;
 mod reopening;
 mod stack;

@@ -22,9 +22,12 @@ use rand::{RngExt, SeedableRng};
 
 use crate::outcome::Outcome;
 use crate::packet::{ACK, Packet, RST, SYN, error, ping, pong, raw, syn, tcp, udp};
+use crate::proxy::{DAN, DAN_IF};
 use crate::rules::policy_of;
 use crate::run::{Context, test_run};
-use crate::world::{ANN, ANN_IF, At, BLUE, BOB, BOB_IF, NODE, PEER, RIA, World, ip, key, stay_on_one_cpu};
+use crate::world::{
+    ANN, ANN_IF, At, BLUE, BOB, BOB_IF, CID, CID_IF, NODE, PEER, RIA, World, ip, key, stay_on_one_cpu,
+};
 
 const ANN_PORT: &str = "10.0.1.10:40000";
 const RIA_PORT: &str = "10.0.1.20:40000";
@@ -143,10 +146,25 @@ fn probe(world: &World, source_port: &mut u16, model: impl Fn(u16, bool) -> bool
     counts
 }
 
+/// Opens both connections of each proxied port, with the same addresses and ports in two networks. Asserts that the
+/// verdicts for `ANN` and `DAN` equal `model(port)`.
+fn probe_proxied(world: &World, source_port: u16, model: impl Fn(u16) -> [bool; 2]) {
+    let networks = [(ANN, BOB, [ANN_IF, BOB_IF]), (DAN, CID, [DAN_IF, CID_IF])];
+    for port in PORTS {
+        for ((caller, endpoint, interfaces), expected) in networks.into_iter().zip(model(port)) {
+            let connection =
+                Connection { endpoint, counterpart: Counterpart::Caller(caller), port, udp: false };
+            let found = (world.proxied_legs(interfaces, source_port, port), explained(world, &connection));
+            assert_eq!(found, ([expected; 2], expected), "{connection:?}");
+        }
+    }
+}
+
 #[test]
 fn random_rules_give_expected_verdicts_for_packets_and_explain() {
     let (mut world, mut random) = (guarded(&[]), StdRng::seed_from_u64(29));
     let (mut counts, mut source_port) = ([0; 2], 0);
+    let _listener = world.start_proxy();
     while counts[0] + counts[1] < 100_000 {
         for (id, target) in (1..).zip(SERVICES) {
             let rules: Vec<_> =
@@ -165,16 +183,23 @@ fn random_rules_give_expected_verdicts_for_packets_and_explain() {
                     &[(if has_label { (Label::Allow, &text) } else { (Label::Egress, "none") })],
                 ),
             );
-            for caller in SERVICES {
+            world.set_service(CID, target, id);
+            world.steer(BOB, &PORTS);
+            world.steer(CID, &PORTS);
+            for (caller, twin) in SERVICES.into_iter().zip(SERVICES.into_iter().rev()) {
+                world.set_service(DAN, twin, 0);
                 world.set_service(ANN, caller, 0);
                 world.set_service(RIA, caller, 0);
-                let model = |port, udp| {
+                let model = |caller, port, udp| {
                     !has_label || caller == target || rules.iter().any(|rule| rule.allows(caller, port, udp))
                 };
                 let run = || {
                     stay_on_one_cpu();
                     println!("{caller} to {target}: {text}");
-                    probe(&world, &mut source_port, model)
+                    probe_proxied(&world, source_port, |port| {
+                        [caller, twin].map(|it| model(it, port, false))
+                    });
+                    probe(&world, &mut source_port, |port, udp| model(caller, port, udp))
                 };
                 let [denied, allowed] = world.loaded.netns.clone().run(run).unwrap();
                 counts = [counts[0] + denied, counts[1] + allowed];

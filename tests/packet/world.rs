@@ -26,6 +26,7 @@ use mesh_abi::net::{
     Peer, PublishedKey, TaskInterface,
 };
 use mesh_abi::policy::{PingKey, ResolvedKey, ResolvedNames};
+use mesh_abi::proxy::{ProxiedKey, ProxiedPort, ProxyTarget};
 use mesh_abi::record::FlowRecord;
 use mesh_abi::{Be16, Be32, map, program};
 
@@ -259,7 +260,7 @@ impl World {
         self.put(map::TASK_INTERFACES, ifindex, port);
     }
 
-    fn frontend(&mut self, target: u16, backends: &[u32]) -> Frontend {
+    pub fn frontend(&mut self, target: u16, backends: &[u32]) -> Frontend {
         let offset = self.slices;
         let mut slices: Array<_, u32> = self.map(map::BACKEND_SLICES);
         for (slot, id) in (offset..).zip(backends) {
@@ -500,6 +501,8 @@ fn clear(ebpf: &mut Ebpf) {
     clear_map::<u32, Be32>(ebpf, map::EGRESS_SOURCES);
     clear_map::<ClientKey, u8>(ebpf, map::ROUTED_CLIENTS);
     clear_map::<EndpointKey, Frontend>(ebpf, map::VIPS);
+    clear_map::<ProxiedKey, ProxiedPort>(ebpf, map::PROXIED_PORTS);
+    clear_map::<ProxyTarget, u8>(ebpf, map::PROXY_TARGETS);
     clear_map::<PublishedKey, Frontend>(ebpf, map::PUBLISHED_PORTS);
     clear_map::<Be32, DnsClient>(ebpf, map::DNS_CLIENTS);
     clear_map::<Be32, DnsNetworks>(ebpf, map::DNS_NETWORKS);

@@ -37,6 +37,7 @@ const FIELDS: &[(&str, &str)] = &[
     ("VNI", "VNI"),
     ("Count", "BACKENDS"),
     ("Backends", "BACKEND ADDRESSES"),
+    ("ProxiedPorts", "PROXIED PORTS"),
 ];
 
 /// Runs the selected subcommand.
@@ -67,8 +68,12 @@ fn list(mut vips: Vec<Vip>, args: &ListArgs, output: &mut Output) -> Result<(), 
             .then_with(|| natural_order(&one.frontend(), &other.frontend()))
     });
     let rows = vips.iter().map(|vip| row(vip, args.no_trunc)).collect();
-    Listing { fields: FIELDS, columns: &["Service", "Address", "Network", "Count", "Backends"], rows }
-        .show(args, output)
+    let columns: &[&str] = if vips.iter().all(|vip| vip.proxied_ports.is_empty()) {
+        &["Service", "Address", "Network", "Count", "Backends"]
+    } else {
+        &["Service", "Address", "Network", "ProxiedPorts", "Count", "Backends"]
+    };
+    Listing { fields: FIELDS, columns, rows }.show(args, output)
 }
 
 fn row(vip: &Vip, no_trunc: bool) -> Row {
@@ -87,6 +92,7 @@ fn row(vip: &Vip, no_trunc: bool) -> Row {
             vip.vni.to_string(),
             vip.backends.len().to_string(),
             if no_trunc { backends } else { ellipsis(&backends, 60) },
+            vip.proxied_ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", "),
         ],
     )
 }

@@ -2,11 +2,10 @@
 
 use std::collections::HashMap;
 
-use aya::Pod;
 use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
 use mesh_abi::{Be32, map};
 
-use super::maps::Hash;
+use super::mirror::Mirror;
 use super::pins::{BpfMapError, Pins};
 
 /// The `DNS_NAMES` and `DNS_NETWORKS` maps, with their desired contents.
@@ -63,10 +62,7 @@ impl NameMaps {
 
     fn change_clients(&mut self) -> Result<u64, BpfMapError> {
         let answered = if self.watchers == 0 { self.clients.clone() } else { HashMap::new() };
-        let gone = self.networks.wanted.keys().filter(|client| !answered.contains_key(client));
-        let gone: Vec<_> = gone.map(|client| (*client, None)).collect();
-        let present = answered.into_iter().map(|(client, networks)| (client, Some(networks)));
-        self.networks.change(gone.into_iter().chain(present).collect())
+        self.networks.replace(answered)
     }
 
     /// Compares the BPF maps of DNS names and DNS clients with their desired contents, and repairs any differences.
@@ -89,78 +85,5 @@ impl NameMaps {
             self.networks.delete_all()?;
         }
         written
-    }
-}
-
-/// A BPF hash map and its desired contents.
-struct Mirror<K, V> {
-    hash: Hash<K, V>,
-    wanted: HashMap<K, V>,
-    /// Whether the BPF map matches `wanted`. If `false`, the next update compares every entry.
-    is_synced: bool,
-}
-
-impl<K: Pod + Eq + std::hash::Hash, V: Pod + PartialEq> Mirror<K, V> {
-    fn open(pins: &Pins, name: &'static str) -> Result<Self, BpfMapError> {
-        Ok(Self { hash: Hash::open(pins, name)?, wanted: HashMap::new(), is_synced: false })
-    }
-
-    /// Clears the in-memory copy of the entries that the BPF map should contain. The BPF map itself is not modified.
-    /// The next call to `Self::change` rebuilds the copy and compares it with every entry of the BPF map.
-    fn forget(&mut self) {
-        (self.wanted, self.is_synced) = (HashMap::new(), false);
-    }
-
-    /// Applies `changes`, where `None` deletes an entry. Returns the number of entries written or deleted.
-    fn change(&mut self, changes: Vec<(K, Option<V>)>) -> Result<u64, BpfMapError> {
-        let mut modified = Vec::new();
-        for (key, value) in changes {
-            let before = match value {
-                Some(value) => self.wanted.insert(key, value),
-                None => self.wanted.remove(&key),
-            };
-            if before != value {
-                modified.push((key, value));
-            }
-        }
-        if !self.is_synced {
-            return self.write_all();
-        }
-        self.write(modified)
-    }
-
-    /// Compares the whole BPF map with the desired contents and corrects the differences. Returns the number of entries
-    /// written or deleted.
-    fn write_all(&mut self) -> Result<u64, BpfMapError> {
-        self.is_synced = false;
-        let present: HashMap<K, V> = self.hash.read_all()?;
-        let gone = present.keys().filter(|key| !self.wanted.contains_key(key)).map(|key| (*key, None));
-        let differ = self.wanted.iter().filter(|(key, value)| present.get(key) != Some(value));
-        let changes = gone.chain(differ.map(|(key, value)| (*key, Some(*value)))).collect();
-        self.write(changes)
-    }
-
-    fn write(&mut self, changes: Vec<(K, Option<V>)>) -> Result<u64, BpfMapError> {
-        self.is_synced = false;
-        let mut count = 0;
-        for (key, value) in changes {
-            match value {
-                Some(value) => self.hash.insert(key, value)?,
-                None => self.hash.remove(&key)?,
-            }
-            count += 1;
-        }
-        self.is_synced = true;
-        Ok(count)
-    }
-
-    /// Deletes all entries from the BPF map but keeps the desired contents, so that the next write restores the
-    /// entries.
-    fn delete_all(&mut self) -> Result<(), BpfMapError> {
-        self.is_synced = false;
-        for (key, _) in self.hash.read_all::<Vec<_>>()? {
-            self.hash.remove(&key)?;
-        }
-        Ok(())
     }
 }

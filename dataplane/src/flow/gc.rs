@@ -113,6 +113,7 @@ impl Collector {
                 }
                 if let Some(state) = &state {
                     crate::policy::report_limits(state);
+                    crate::steering::report_limits(state);
                 }
                 // The programs read a coarse clock, which can be slightly behind.
                 previous = now.saturating_sub(SECOND);

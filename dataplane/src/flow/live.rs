@@ -64,7 +64,11 @@ fn read(key: &FlowKey, flow: &Flow, applied: &Applied, now: u64) -> Option<LiveF
     let age = now.saturating_sub(u64::from(flow.created) * SECOND);
     let state = if flow.flags & REFUSED == 0 { super::state(flow.state)? } else { FlowState::Refused };
     Some(LiveFlow {
-        path: path.with_names(applied, flow.opener, flow.backend),
+        path: path.without_aliases(applied, flow.opener, &flow.rewrite)?.with_names(
+            applied,
+            flow.opener,
+            flow.backend,
+        ),
         figures: None,
         state,
         age,

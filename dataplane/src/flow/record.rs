@@ -107,7 +107,8 @@ fn read(bytes: &[u8], applied: &Applied, endpoint_at: impl Fn(EndpointKey) -> u3
             .map(|address| endpoint_at(EndpointKey { vni: raw.vni, address })),
         backend => [raw.opener, backend],
     };
-    let path = path.with_names(applied, opener, target);
+    let path =
+        path.without_aliases(applied, raw.opener, &raw.translated)?.with_names(applied, opener, target);
     let figures = (raw.is_metered != 0).then(|| FlowCounters::new(raw.bytes, raw.handshake));
     let labels = [
         (DropReason::PolicyAllow, Label::Allow),

@@ -8,6 +8,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind};
+use mesh_abi::proxy::{PROXY_ADDRESS, PROXY_VNI};
 use netlink_packet_core::{NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload};
 use netlink_packet_sock_diag::SockDiagMessage;
 use netlink_packet_sock_diag::constants::{AF_INET, IPPROTO_TCP, TCP_CLOSE, TCP_LISTEN, TCP_TIME_WAIT};
@@ -67,7 +68,8 @@ impl TaskSockets {
     /// loaded.
     pub fn state(&mut self, key: &FlowKey, flow: &Flow) -> SocketState {
         let connection = Connection::new(key, flow);
-        let address = (connection.vni, *connection.local.ip());
+        let owner = if connection.vni == PROXY_VNI { PROXY_ADDRESS.into() } else { *connection.local.ip() };
+        let address = (connection.vni, owner);
         let Some(tasks) = &self.tasks else { return SocketState::Open };
         let Some(netns) = tasks.get(&address) else { return SocketState::Closed };
         if !self.open.contains_key(netns) {

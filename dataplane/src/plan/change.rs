@@ -199,6 +199,7 @@ impl<'a> Touched<'a> {
             peers: state.peers.clone(),
             unproven_peers: state.unproven_peers.clone(),
             guarded: state.guarded.clone(),
+            request_proxy: state.request_proxy,
             peer_addresses: state.peer_addresses.clone(),
             probed: BTreeSet::new(),
             networks: state.networks.clone(),

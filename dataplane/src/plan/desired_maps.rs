@@ -142,7 +142,9 @@ impl DesiredMaps {
         }
         for vip in &state.vips {
             let IpAddr::V4(address) = vip.address else { continue };
-            let frontend = maps.frontend(state, &vip.backends, services.number(&vip.service), vip.balancing);
+            let mut frontend =
+                maps.frontend(state, &vip.backends, services.number(&vip.service), vip.balancing);
+            frontend.flags |= if vip.proxied.is_some() { balancing::PROXIED } else { 0 };
             maps.frontends.insert(FrontendKey::Vip(vip.vni, address), frontend);
         }
         let IpAddr::V4(address) = state.node.number() else { return maps };

@@ -10,7 +10,9 @@ use mesh_abi::addressing::task_mac;
 use mesh_abi::program;
 
 use super::desired_maps::HostInterfaces;
-use crate::desired::{DesiredState, Encryption, Endpoint, EndpointId, LocalEndpoint, Location};
+use crate::desired::{
+    DesiredState, Encryption, Endpoint, EndpointId, LocalEndpoint, Location, PROXY_ENDPOINT,
+};
 use crate::interface_names;
 use crate::netlink::Mac;
 
@@ -25,6 +27,8 @@ pub enum Hook {
     TaskEgress,
     /// Drops packets that host processes send into the host end of a task's veth pair.
     TaskIngress,
+    /// Replaces [`Self::TaskEgress`] on the request proxy's veth pair.
+    ProxyEgress,
     /// Handles packets from other nodes. The program is attached to the VXLAN device or the encryption TAP device.
     OverlayIngress,
     /// Prepends an Ethernet header to packets that arrive on a raw IP uplink, because [`Self::UplinkIngress`] expects
@@ -44,9 +48,10 @@ pub enum Hook {
 }
 
 impl Hook {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::TaskEgress,
         Self::TaskIngress,
+        Self::ProxyEgress,
         Self::OverlayIngress,
         Self::IpUplinkIngress,
         Self::IpUplinkEgress,
@@ -61,6 +66,7 @@ impl Hook {
         match self {
             Self::TaskEgress => program::TASK_EGRESS,
             Self::TaskIngress => program::TASK_INGRESS,
+            Self::ProxyEgress => program::PROXY_EGRESS,
             Self::OverlayIngress => program::OVERLAY_INGRESS,
             Self::IpUplinkIngress => program::IP_UPLINK_INGRESS,
             Self::IpUplinkEgress => program::IP_UPLINK_EGRESS,
@@ -187,8 +193,10 @@ impl DeviceState {
             .iter()
             .filter_map(|(id, endpoint)| endpoint_device(state, *id, endpoint).map(|device| (*id, device)))
             .collect();
-        for name in endpoints.keys().copied().map(interface_names::host_side) {
-            attached.extend([Hook::TaskEgress, Hook::TaskIngress].map(|hook| Attachment::new(hook, &name)));
+        for id in endpoints.keys() {
+            let name = interface_names::host_side(*id);
+            let egress = if *id == PROXY_ENDPOINT { Hook::ProxyEgress } else { Hook::TaskEgress };
+            attached.extend([egress, Hook::TaskIngress].map(|hook| Attachment::new(hook, &name)));
         }
         let overlay = Some(OverlayDevice { port: state.node.data_path_port, mtu: OVERLAY_MTU });
         let encryption = state.node.encryption != Encryption::Unused;

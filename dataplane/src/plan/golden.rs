@@ -280,7 +280,12 @@ fn plan_for_adding_vip_has_exactly_one_operation() {
 fn diff_of_desired_states_omits_unchanged_services() {
     let (old, mut new) = (example(), example());
     new.endpoints.insert(3, old.endpoints[&2].clone());
-    new.vips.push(crate::desired::Vip { service: "db".to_owned(), backends: [3].into(), ..old.vips[0] });
+    new.vips.push(crate::desired::Vip {
+        service: "db".to_owned(),
+        backends: [3].into(),
+        proxied: None,
+        ..old.vips[0]
+    });
     let super::Change { before, after } = super::Change::between(&old, &new, std::iter::empty()).unwrap();
     assert_eq!(
         [before, after].map(|part| (part.endpoints.len(), part.vips.len(), part.published.len())),

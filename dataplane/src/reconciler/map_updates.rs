@@ -74,6 +74,18 @@ impl Reconciler {
         errors
     }
 
+    /// Updates the maps that steer connections to the request proxy. `state` is the whole desired state.
+    pub(super) async fn steer(
+        &mut self,
+        state: &DesiredState,
+        interfaces: &HostInterfaces,
+    ) -> Result<(), DataplaneError> {
+        if self.steering.apply(state, &interfaces.indexes, self.devices.netlink()).await? {
+            self.maps.invalidate_flow_cache()?;
+        }
+        Ok(())
+    }
+
     /// Updates the BPF maps to match `state`. For an incremental update, `replaced` holds the existing map entries that
     /// may be overwritten or deleted. For a full update, it is `None`.
     ///

@@ -29,6 +29,8 @@ pub const SMALL_TABLE: u16 = 32;
 pub const LOOPBACK_ONLY: u16 = 64;
 /// Flag of a published port whose tasks all require encryption between nodes.
 pub const ENCRYPTED_ONLY: u16 = 128;
+/// Flag of a VIP that has ports in [`crate::map::PROXIED_PORTS`].
+pub const PROXIED: u16 = 256;
 
 /// Session affinity timeout in nanoseconds, counted from the client's most recent new flow. Three hours is also the
 /// Kubernetes default.

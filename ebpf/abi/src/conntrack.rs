@@ -360,6 +360,10 @@ pub enum Kind {
     /// A flow from a client through a published port to a backend on another node. The backend's node tracks the same
     /// flow as [`Kind::Published`].
     Remote = 5,
+    /// A flow from a task to a VIP that ends at the [request proxy](crate::proxy).
+    ToProxy = 6,
+    /// A flow that the request proxy has opened to a task, on behalf of [`Flow::opener`].
+    FromProxy = 7,
 }
 
 /// Bit of [`Flow::flags`]: the initiator has sent FIN.

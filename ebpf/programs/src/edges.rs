@@ -74,6 +74,8 @@ extern "C" fn observe_packet(
     let is_counted = is_enabled()
         && (key.protocol == UDP || (key.protocol == TCP && header.kind == PacketKind::Transport))
         && flow.get().kind != Kind::Remote as u8
+        && flow.get().kind != Kind::ToProxy as u8
+        && flow.get().kind != Kind::FromProxy as u8
         && flow.get().flags & INBOUND == 0
         && flow.get().opener < GATEWAY_ENDPOINTS;
     if !is_counted {

@@ -5,6 +5,7 @@
 //! ```text
 //! task veth ----------> task_egress -------> task, tunnel, uplink, DNS server or host
 //! host to task veth --> task_ingress ------> drop
+//! proxy's veth -------> proxy_egress ------> task or tunnel
 //! uplink (driver) ----> uplink_xdp --------> same uplink, or uplink_ingress
 //! uplink (incoming) --> uplink_ingress ----> task, tunnel, uplink or host
 //! VXLAN or TAP device > overlay_ingress ---> task, tunnel, uplink or host
@@ -22,6 +23,7 @@ mod fabric;
 mod ingress;
 mod loopback;
 mod overlay;
+mod proxy;
 mod task;
 mod xdp;
 
@@ -78,6 +80,13 @@ pub fn task_egress(ctx: TcContext) -> i32 {
         return finish(Skb(ctx.skb.skb), Verdict::DROP);
     }
     run!(ctx, task::from_task, flow_cache::task_fast_path)
+}
+
+/// Handles packets that the request proxy sends. Attached at tc ingress of the proxy's host-side veth.
+#[classifier]
+#[inline(always)]
+pub fn proxy_egress(ctx: TcContext) -> i32 {
+    run!(ctx, proxy::from_proxy, flow_cache::task_fast_path)
 }
 
 /// Drops every packet that the host sends into a task's veth, because such a packet would bypass network policy.

@@ -6,6 +6,7 @@ pub mod host_reply;
 pub mod ingress_reply;
 pub mod kept_addresses;
 pub mod owner_search;
+pub mod steering;
 pub mod uplinks;
 
 use mesh_abi::balancing::{HASH, ROUND_ROBIN};

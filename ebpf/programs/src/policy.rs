@@ -12,11 +12,10 @@
 
 use aya_ebpf::bindings::BPF_NOEXIST;
 use aya_ebpf::maps::lpm_trie::Key;
-use mesh_abi::Be32;
 use mesh_abi::addressing::{LOOPBACK, LOOPBACK_CLIENT, TASK_CLIENT};
 use mesh_abi::allowance::Table;
 use mesh_abi::budget::Owner;
-use mesh_abi::conntrack::{ICMP, SECOND};
+use mesh_abi::conntrack::{ICMP, SECOND, TCP};
 use mesh_abi::drop::DropReason;
 use mesh_abi::egress::is_node_port;
 use mesh_abi::net::{Endpoint, UNPROVEN};
@@ -25,6 +24,7 @@ use mesh_abi::policy::{
     PolicyQuery, ResolvedKey, RuleEntry, RuleKey, SAME_SERVICE, Scope, UNKNOWN_ENDPOINT, UNRESTRICTED,
 };
 use mesh_abi::record::Event;
+use mesh_abi::{Be16, Be32};
 
 use crate::conntrack::records::record_packet;
 use crate::maps::{
@@ -90,6 +90,14 @@ extern "C" fn enforce_allow(header: *mut Header, policy: u64, caller: u32, role:
     let verdict =
         caller_verdict(&scratch.rule, policy, ENDPOINTS_BY_ID.lookup(caller), port.get(), header.protocol);
     report(header, policy, Scope::Allow, verdict, role)
+}
+
+/// Returns whether `mesh.allow` denies the endpoint `caller` the TCP port `port`, without counting the verdict.
+#[inline(always)]
+pub fn denies_caller(policy: u64, caller: u32, port: Be16) -> bool {
+    let Ok(scratch) = scratch::get() else { return true };
+    policy != 0
+        && caller_verdict(&scratch.rule, policy, ENDPOINTS_BY_ID.lookup(caller), port.get(), TCP) == DENIED
 }
 
 /// Returns the verdict of `mesh.allow`. If `caller` is `None`, only the rules that apply to every caller can match.

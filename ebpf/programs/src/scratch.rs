@@ -13,12 +13,12 @@ use aya_ebpf::maps::PerCpuArray;
 use mesh_abi::Be32;
 use mesh_abi::allowance::ExcessEntry;
 use mesh_abi::cache::FlowCacheKey;
-use mesh_abi::conntrack::Flow;
+use mesh_abi::conntrack::{Flow, FlowKey};
 use mesh_abi::drop::DropReason;
 use mesh_abi::edge::{EdgeKey, ObservedFlow};
 use mesh_abi::policy::RuleKey;
 
-use crate::packet::Header;
+use crate::packet::{Header, Packet};
 use crate::shared::Shared;
 
 #[map]
@@ -42,6 +42,7 @@ pub struct Scratch {
     /// Entry for which [`crate::allowances`] is looking for a slot.
     pub excess: Shared<ExcessEntry>,
     header: UnsafeCell<Header>,
+    key: UnsafeCell<FlowKey>,
 }
 
 // SAFETY: each CPU has its own value, and only one program uses that value at a time.
@@ -77,4 +78,16 @@ pub unsafe fn header(vni: u32) -> Result<&'static mut Header, DropReason> {
     let header = unsafe { &mut *get()?.header.get() };
     *header = Header::new(vni);
     Ok(header)
+}
+
+/// Moves a packet's conntrack key off the stack.
+///
+/// # Safety
+/// The caller must not use the result of an earlier call afterwards.
+#[inline(always)]
+pub unsafe fn key(packet: &Packet) -> Result<&'static FlowKey, DropReason> {
+    // SAFETY: no other program runs on this CPU, and the caller guarantees that this program has no other reference.
+    let key = unsafe { &mut *get()?.key.get() };
+    *key = packet.key();
+    Ok(key)
 }

@@ -46,6 +46,9 @@ pub struct Vip {
     pub protocol: String,
     /// The backends that accept new flows.
     pub backends: Vec<Backend>,
+    /// The ports of the VIP whose connections go to the request proxy while it runs.
+    #[serde(skip_serializing_if = "blank")]
+    pub proxied_ports: Vec<u16>,
 }
 
 impl Vip {
@@ -127,7 +130,7 @@ pub struct Flow {
     pub client: String,
     /// The `address:port` that the client sends to, or `service:port` for a request.
     pub frontend: String,
-    /// The `address:port` on which the backend receives the flow.
+    /// The `address:port` on which the backend receives the flow, or `proxy` for the request proxy.
     pub backend: String,
     /// The backend's endpoint ID.
     pub endpoint: u32,

@@ -38,6 +38,7 @@ pub fn desired_state(set: &AssignmentSet, facts: &LocalFacts) -> DesiredState {
     // The encrypted tunnel has its own probes.
     let probed = set.endpoints.values().filter(|_| !set.settings.encryption.refuses_plaintext());
     DesiredState {
+        request_proxy: false,
         node: local_node(set, facts),
         peers: others.values().copied().collect(),
         unproven_peers: others.values().filter(|address| !proven.contains(address)).copied().collect(),
@@ -232,7 +233,14 @@ fn vips(set: &AssignmentSet, backends: &Backends) -> Vec<Vip> {
         let vips = service.vips.clone().into_iter().filter_map(move |(network, address)| {
             let vni = set.networks.get(&network)?.vni.0;
             let backends = backends.get(&(id, network)).cloned().unwrap_or_default();
-            Some(Vip { vni, address, service: name.clone(), backends, balancing: balancing_of(service) })
+            Some(Vip {
+                vni,
+                address,
+                service: name.clone(),
+                backends,
+                balancing: balancing_of(service),
+                proxied: None,
+            })
         });
         vips.collect::<Vec<_>>()
     };

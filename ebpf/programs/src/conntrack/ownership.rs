@@ -30,7 +30,9 @@ fn is_inherited(key: &FlowKey, flow: &Shared<Flow>, sender: u32) -> bool {
     if flow.get().direction == Direction::Forward as u8 {
         return opener != 0 && opener != sender;
     }
-    let client = EndpointKey { vni: key.vni, address: flow.get().rewrite.dst };
+    let address =
+        if flow.get().kind == Kind::FromProxy as u8 { key.tuple.dst } else { flow.get().rewrite.dst };
+    let client = EndpointKey { vni: key.vni, address };
     flow.get().backend != sender
         || (opener != 0 && ENDPOINTS.lookup(client).is_some_and(|client| client.id != opener))
 }

@@ -26,6 +26,7 @@ use mesh_abi::probe::{CHECK_MARK, CHECK_VNI};
 
 use crate::conntrack::{self, flow_cache, ownership};
 use crate::hooks::ingress;
+use crate::lb::steering;
 use crate::maps::{PEERS, config};
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{Reject, Verdict, count};
@@ -139,6 +140,8 @@ fn to_task(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Result<Verdi
             return overlay::forward(packet, target.flags, sender, config);
         }
     }
+    let is_proxied = flow.is_some_and(|flow| flow.get().kind == Kind::FromProxy as u8);
+    let target = if is_proxied { steering::proxy()? } else { target };
     if has_ports {
         track(packet, &key, flow, sender, target)?;
     }

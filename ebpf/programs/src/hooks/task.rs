@@ -5,6 +5,7 @@
 //!   +- ARP request, or ping to gateway or VIP -> reply to the task
 //!   +- DNS address ------> crate::dns
 //!   +- reply to a flow --> reverse NAT -> local task, tunnel or client
+//!   +- proxied VIP port -> NAT to aliases -> request proxy
 //!   +- VIP --------------> select backend, NAT -> local task or tunnel
 //!   +- another task -----> local task or tunnel
 //!   +- external address -> hooks::egress
@@ -20,11 +21,12 @@ use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::encryption::ASSIGNED_NUMBER_PREFIX;
 use mesh_abi::net::{Endpoint, EndpointKey, Frontend, NodeConfig, PUBLISHED_ONLY, TaskInterface};
+use mesh_abi::proxy::PROXY_VNI;
 
 use crate::conntrack::{self, flow_cache, ownership};
 use crate::dns;
 use crate::hooks::egress;
-use crate::lb::{self, Balance, ingress_reply, kept_addresses};
+use crate::lb::{self, Balance, ingress_reply, kept_addresses, steering};
 use crate::maps::{TASK_INTERFACES, VIPS, config};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, now};
@@ -189,29 +191,35 @@ fn frontend(packet: &Packet) -> Option<&'static Frontend> {
 #[inline(always)]
 fn send_flow(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig) -> Result<Verdict, Reject> {
     let now = now();
-    let key = packet.key();
+    // SAFETY: the program calls this function once.
+    let key = unsafe { scratch::key(packet) }?;
     let mut known = None;
-    if let Some(flow) = ownership::find_for_sender(&key, interface.endpoint) {
+    if let Some(flow) = ownership::find_for_sender(key, interface.endpoint) {
         if flow.get().direction == Direction::Reverse as u8 {
-            return reply(packet, &key, flow, interface, config, now);
+            return reply(packet, key, flow, interface, config, now);
         }
-        if kept_addresses::supersedes(packet, flow) || egress::is_rerouted(packet, &key, flow)? {
-            conntrack::forget(&key, flow);
-        } else if let Some(backend) = lb::backend_of_flow(packet, &key, flow, now)? {
+        if kept_addresses::supersedes(packet, flow) || egress::is_rerouted(packet, key, flow)? {
+            conntrack::forget(key, flow);
+        } else if let Some(backend) = lb::backend_of_flow(packet, key, flow, now)? {
             let role = Role::of_request(packet, true);
             if flow.get().kind == Kind::Egress as u8 {
                 let to_host = flow.get().rewrite.src == TASK_CLIENT;
                 policy::check_egress(packet, interface.policy, flow.get().rule, to_host, role)?;
             } else {
-                policy::check_caller(packet, backend.policy, interface.endpoint, role)?;
+                let policy = if flow.get().kind == Kind::ToProxy as u8 {
+                    steering::denying_policy(key.vni, key.tuple.dst, key.tuple.dport, interface.endpoint)
+                } else {
+                    backend.policy
+                };
+                policy::check_caller(packet, policy, interface.endpoint, role)?;
             }
             known = Some((flow.get().rewrite, flow.get().kind, backend));
-            conntrack::touch(packet, &key, flow, now);
+            conntrack::touch(packet, key, flow, now);
         }
     }
     let (rewrite, kind, backend) = match known {
         Some(known) => known,
-        None => start(packet, &key, interface, config, now)?,
+        None => start(packet, key, interface, config, now)?,
     };
     follow(packet, &rewrite, kind, backend, interface, config)
 }
@@ -231,6 +239,8 @@ fn reply(
     let mut client = None;
     if kind == Kind::Published as u8 {
         policy::check_client(packet, interface.policy, packet.tuple.sport.get(), rewrite.src, Role::Reply)?;
+    } else if kind == Kind::FromProxy as u8 {
+        client = Some(lb::endpoint_by_id(flow.get().opener).ok_or(DropReason::NoEndpoint)?);
     } else {
         client = overlay::endpoint(packet.vni, rewrite.dst);
     }
@@ -240,6 +250,9 @@ fn reply(
         }
         Some(client) => policy::check_caller(packet, client.policy, interface.endpoint, Role::Request)?,
         None => {}
+    }
+    if kind == Kind::FromProxy as u8 {
+        client = Some(steering::proxy()?);
     }
     conntrack::touch(packet, key, flow, now);
     nat::rewrite(packet, &rewrite)?;
@@ -299,10 +312,15 @@ fn start(
     };
     let (backend, kind, service) = match frontend {
         Some(_) if !packet.can_start_flow() => return Err(Reject::reset(DropReason::NoFlow)),
-        Some(frontend) => match lb::select_backend(frontend, key, Balance::RoundRobin) {
-            Some(backend) => (backend, Kind::Vip, frontend.service),
-            None => return Err(Reject::reset(DropReason::NoBackend)),
-        },
+        Some(frontend) => {
+            if let Some(aliases) = steering::translation(packet, frontend) {
+                rewrite = aliases;
+                (steering::proxy()?, Kind::ToProxy, frontend.service)
+            } else {
+                let backend = lb::select_backend(frontend, key, Balance::RoundRobin);
+                (backend.ok_or(Reject::reset(DropReason::NoBackend))?, Kind::Vip, frontend.service)
+            }
+        }
         None => match addressed(packet)? {
             Some(endpoint) if packet.can_start_flow() => (endpoint, Kind::Direct, 0),
             Some(endpoint) => {
@@ -327,6 +345,8 @@ fn start(
     if kind == Kind::Egress {
         rule = policy::check_egress(packet, interface.policy, 0, rewrite.src == TASK_CLIENT, Role::Opening)?;
         partner_vni = INGRESS_VNI;
+    } else if kind == Kind::ToProxy {
+        partner_vni = PROXY_VNI;
     } else {
         policy::check_caller(packet, backend.policy, interface.endpoint, Role::Opening)?;
         rewrite.dst = backend.address;

@@ -1,9 +1,10 @@
-//! Lookup of sockets in the host's network namespace.
+//! Lookup of sockets in the network namespaces of the host and the request proxy.
 
 use aya_ebpf::bindings::{bpf_sock_tuple, bpf_sock_tuple__bindgen_ty_1__bindgen_ty_1};
 use aya_ebpf::helpers::{bpf_sk_lookup_tcp, bpf_sk_lookup_udp, bpf_sk_release};
 use mesh_abi::addressing::HELD_PORT_MARK;
 use mesh_abi::conntrack::{TCP, Tuple};
+use mesh_abi::{Be16, Be32};
 
 use crate::packet::skb::Skb;
 
@@ -12,6 +13,21 @@ use crate::packet::skb::Skb;
 #[inline(always)]
 pub fn has_receiver(skb: Skb, packet: &Tuple, protocol: u8) -> bool {
     mark(skb, packet, protocol) != HELD_PORT_MARK
+}
+
+/// Returns whether a TCP socket listens on `address` and `port` in the namespace with the ID `netns`.
+#[inline(always)]
+pub fn has_listener(skb: Skb, netns: i32, address: Be32, port: Be16) -> bool {
+    let mut tuple = Tuple { dst: address, dport: port, ..Tuple::default() };
+    let (size, netns) = (size_of::<Tuple>() as u32, i64::from(netns).cast_unsigned());
+    // SAFETY: a `Tuple` has the layout of the IPv4 variant of `bpf_sock_tuple`.
+    let socket = unsafe { bpf_sk_lookup_tcp(skb.0.cast(), (&raw mut tuple).cast(), size, netns, 0) };
+    if socket.is_null() {
+        return false;
+    }
+    // SAFETY: the lookup has acquired the reference, and `socket` is not used afterwards.
+    unsafe { bpf_sk_release(socket.cast()) };
+    true
 }
 
 /// Returns the `SO_MARK` value of the host socket that would receive packets with this tuple.

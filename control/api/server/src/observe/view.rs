@@ -8,7 +8,7 @@ use mesh_api::mesh::{Backend, Counters, Flow, Traffic, Vip};
 use mesh_convert::time_text;
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
-use mesh_dataplane::desired::Protocol;
+use mesh_dataplane::desired::{PROXY_ENDPOINT, Protocol};
 use mesh_dataplane::{
     BackendView, FlowCounters, FlowEvent, FlowKind, FlowPath, FlowRecord, FlowState, LiveFlow, VipView,
     monotonic_now,
@@ -35,6 +35,7 @@ pub fn vips(seen: Vec<VipView>, store: Option<&Store>) -> Vec<Vip> {
         published_port: seen.port.map_or(0, |(port, _)| port),
         protocol: seen.port.map_or("", |(_, protocol)| protocol_name(protocol)).to_owned(),
         backends: seen.backends.into_iter().map(backend).collect(),
+        proxied_ports: seen.proxied,
     };
     seen.into_iter().map(vip).collect()
 }
@@ -74,7 +75,7 @@ fn flow(path: FlowPath, figures: Option<FlowCounters>) -> Flow {
         vni: path.network.unwrap_or(0),
         client: path.client.to_string(),
         frontend: path.frontend.to_string(),
-        backend: path.backend.to_string(),
+        backend: if path.endpoint == PROXY_ENDPOINT { "proxy".to_owned() } else { path.backend.to_string() },
         endpoint: path.endpoint,
         caller: path.caller.unwrap_or_default(),
         caller_task: path.caller_task.unwrap_or_default(),
