@@ -18,8 +18,12 @@ use crate::harness::{Lab, bin, node_name};
 use crate::traffic::whoami;
 
 /// The name, UID and memory limit of each helper.
-const HELPERS: [(&str, u32, u32); 3] =
-    [("dns", 65_531, 1 << 30), ("encryption", 65_533, 512 << 20), ("gateway", 65_529, 1 << 30)];
+const HELPERS: [(&str, u32, u32); 4] = [
+    ("dns", 65_531, 1 << 30),
+    ("encryption", 65_533, 512 << 20),
+    ("gateway", 65_529, 1 << 30),
+    ("request-proxy", 65_528, 1 << 30),
+];
 /// A DNS record type that only the DNS server answers.
 const TXT: u16 = 16;
 
@@ -46,13 +50,13 @@ struct Worker {
 impl Worker {
     fn new(lab: Lab) -> Self {
         let route = deploy(&lab);
-        lab.must(&format!("service update -d --label-add mesh.https={HOST}:80 web"));
+        lab.must(&format!("service update -d --protocol 80/http --label-add mesh.https={HOST}:80 web"));
         let own_task = lab.running("web").into_iter().find(|task| task.node == 2).unwrap().id;
         Self { lab, own_task, route }
     }
 
     /// Waits until all helpers serve and none is in `replaced`, and returns their process IDs.
-    fn serving(&self, replaced: &[Pid]) -> [Pid; 3] {
+    fn serving(&self, replaced: &[Pid]) -> [Pid; 4] {
         let Self { lab, own_task, route: (caller, target) } = self;
         let pids = HELPERS.map(|(name, ..)| {
             lab.wait(&format!("a new {name} server"), || {
@@ -86,7 +90,10 @@ fn every_thread_of_every_helper_is_confined() {
             |text: &str, wanted: &str| text.lines().any(|line| line.split_whitespace().eq(wanted.split(' ')));
         let threads: Vec<_> =
             entries(pid, "task").flat_map(|task| fs::read_to_string(task.join("status"))).collect();
-        assert!(threads.len() >= if name == "gateway" { 2 } else { 3 }, "{threads:?}");
+        assert!(
+            threads.len() >= if matches!(name, "gateway" | "request-proxy") { 2 } else { 3 },
+            "{threads:?}"
+        );
         for status in &threads {
             assert_eq!(expected.iter().find(|line| !has(status, line)), None, "{name}: {status}");
         }
@@ -121,10 +128,11 @@ fn helpers_survive_meshd_and_are_replaced_after_crash_or_hang() {
     let (lab, mut pids) = (&worker.lab, worker.serving(&[]));
     lab.fault(&["kill", "n2"]);
     assert_eq!(worker.serving(&[]), pids);
-    // The standby processes replace the encryption server and the gateway while meshd is down.
+    // The standby processes replace the encryption server and both proxies while meshd is down.
     for _ in 0..2 {
-        kill(pids[1], Signal::SIGKILL).unwrap();
-        kill(pids[2], Signal::SIGKILL).unwrap();
+        for pid in &pids[1..] {
+            kill(*pid, Signal::SIGKILL).unwrap();
+        }
         pids = worker.serving(&pids[1..]);
     }
     lab.fault(&["start", "n2"]);

@@ -266,6 +266,10 @@ impl ActiveNode {
         self.network.encryption.clone()
     }
 
+    pub fn request_proxy(&self) -> &mesh_agent::request_proxy::RequestProxy {
+        &self.network.request_proxy
+    }
+
     /// Returns the runtime that runs this node's tasks.
     pub fn runtime(&self) -> Arc<dyn Runtime> {
         Arc::clone(&self.runtime)
@@ -306,6 +310,7 @@ impl ActiveNode {
     pub async fn leave(self: Arc<Self>, config: &Config) {
         self.end(CloseReason::Leave).await;
         self.network.gateway.close().await;
+        self.network.request_proxy.close().await;
         self.network.encryption.stop().await;
         self.keys.close().await;
         if let Err(error) = self.network.stop_dns().await {
@@ -320,8 +325,8 @@ impl ActiveNode {
 /// Removes every task, stops the helper processes, and tears down the dataplane. Errors do not abort the
 /// clean-up. They are logged, except for failures to stop the encryption server or to delete its files.
 pub async fn clear(config: &Config, dataplane: Option<Arc<Dataplane>>) {
-    if let Err(error) = mesh_agent::gateway::stop(&config.run_dir).await {
-        tracing::warn!(%error, "failed to stop the gateway");
+    for (name, error) in mesh_agent::network::stop_proxies(&config.run_dir).await {
+        tracing::warn!(%error, "failed to stop the {name}");
     }
     for runtime in NodeRuntime::used(config) {
         match runtime.config(config).open().await {

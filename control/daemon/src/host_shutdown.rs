@@ -63,8 +63,8 @@ pub async fn stop_remaining(config: &Config) {
             }
         }
     }
-    if let Err(error) = mesh_agent::gateway::stop(&config.run_dir).await {
-        tracing::warn!(%error, "failed to stop the gateway");
+    for (name, error) in mesh_agent::network::stop_proxies(&config.run_dir).await {
+        tracing::warn!(%error, "failed to stop the {name}");
     }
     if let Err(error) = stop_dns_server(&dns_socket(&config.run_dir)).await {
         tracing::warn!(%error, "failed to stop the DNS server");

@@ -1,7 +1,7 @@
 //! Entry point of `meshd`, the node daemon. The daemon itself is implemented in the `meshd` library.
 //!
 //! The daemon re-executes this binary to start the helper processes that outlive it: the runtime's helpers
-//! (`mesh-runtime`), the DNS server (`mesh-dns`), the encryption server (`mesh-encryption`) and the gateway (`mesh-proxy`).
+//! (`mesh-runtime`), the DNS server (`mesh-dns`), the encryption server (`mesh-encryption`) and the proxies (`mesh-proxy`).
 
 use std::ffi::OsStr;
 use std::fmt::Display;
@@ -14,6 +14,7 @@ use clap::{CommandFactory, Parser};
 use mesh_encryption::server as encryption_server;
 use mesh_process::essential;
 use mesh_proxy::gateway::server as gateway;
+use mesh_proxy::request_proxy::server as request_proxy;
 use meshd::args::{Command, CommandLine, Settings};
 use meshd::config::Config;
 use meshd::{dataplane_command, log, reset, start};
@@ -51,6 +52,10 @@ fn main() -> ExitCode {
             start_helper();
             mesh_identity::tls::install_crypto_provider();
             return gateway::main(args);
+        }
+        Some(request_proxy::SUBCOMMAND) => {
+            start_helper();
+            return request_proxy::main(args);
         }
         _ => {}
     }

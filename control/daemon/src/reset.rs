@@ -36,6 +36,7 @@ const RUN_ENTRIES: &[&str] = &[
     "gateway.",
     "manager-started",
     "netns",
+    "request-proxy.",
     "reserved-ports",
     "tasks",
 ];
@@ -183,7 +184,9 @@ async fn stop_node(config: &Config, failures: &mut Failures) {
             failures.check(&format!("remove the tasks of the {} runtime", runtime.as_str()), Err(error));
         }
     }
-    failures.check("stop the gateway", mesh_agent::gateway::stop(&config.run_dir).await);
+    for (name, error) in mesh_agent::network::stop_proxies(&config.run_dir).await {
+        failures.check(&format!("stop the {name}"), Err(error));
+    }
     failures.check("stop the DNS server", stop_dns_server(&dns_socket(&config.run_dir)).await);
     encryption::clear(&config.run_dir, &config.describer).await;
     // Skip the dataplane on an unsupported kernel, where meshd cannot have set it up.

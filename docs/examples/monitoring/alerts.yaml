@@ -84,6 +84,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A route is disabled or its certificate is unusable; run meshctl doctor"
+      - alert: MeshRequestProxyFailing
+        expr: mesh_request_proxy_up == 0 or increase(mesh_request_proxy_failures_total[15m]) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The request proxy of {{ $labels.instance }} is down or was replaced; run meshctl doctor"
       - alert: MeshVolumeBlocked
         expr: max by (volume, cause) (mesh_volume_blocked) > 0
         for: 2m

@@ -231,8 +231,9 @@ impl ObserveBackend for Daemon {
         let unrestored = dataplane.restore_host_settings().await;
         let stage = encryption_stage(self);
         let vxlan = if stage.encrypts() { None } else { dataplane.check_paths().await };
-        let dns_limited = self.dns_limited_tasks().await;
-        let encryption = self.member()?.encryption();
+        let member = self.member()?;
+        let (dns_limited, proxy) = tokio::join!(self.dns_limited_tasks(), member.request_proxy().diagnose());
+        let encryption = member.encryption();
         let mut report = diagnostics::report(hostname(), stage, vxlan, &encryption.sessions().await);
         report
             .problems
@@ -240,7 +241,11 @@ impl ObserveBackend for Daemon {
         report.problems.extend(mesh_process::limits::recent().iter().map(ToString::to_string));
         let labels = self.inner.config.describer.engine_labels();
         report.problems.extend(labels.parsed().gateway.iter().flat_map(GatewayStatus::findings));
-        let backup_failure = self.member()?.backup_failure.borrow().clone();
+        match proxy {
+            Ok(advice) => report.advice.extend(advice),
+            Err(problem) => report.problems.push(problem),
+        }
+        let backup_failure = member.backup_failure.borrow().clone();
         report.problems.extend(backup_failure.map(|error| format!("scheduled backup failed: {error}")));
         match dns_limited {
             Some(tasks) => report.problems.extend(tasks.iter().map(ToString::to_string)),

@@ -62,7 +62,9 @@ impl Daemon {
         let config = &self.inner.config;
         let backups = node.node.filter(|_| node.role == Some(Role::Manager));
         let backups = backups.map(|node| LocalBackups { policy: config.backups.clone(), node });
+        let proxy = member.as_ref().map(|member| member.request_proxy().health());
         NodeMetrics {
+            request_proxy: proxy.and_then(|health| Some((health.is_up?, health.failures))),
             gateway: config.describer.engine_labels().parsed().gateway.clone(),
             disk: self.disk_space(),
             backed_up_at: backups.map(|backups| backups.newest()),

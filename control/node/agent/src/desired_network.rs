@@ -10,7 +10,7 @@ use mesh_core::object::GATEWAY_NETWORK;
 use mesh_core::{balancing, port, spec};
 use mesh_dataplane::desired::{
     Balancing, DesiredState, Endpoint, GuardedPort, IngressReply, LocalEndpoint, LocalNode, Location, Method,
-    Network, Protocol, PublishedPort, VXLAN_OVERHEAD, Vip,
+    Network, Protocol, Proxied, PublishedPort, VXLAN_OVERHEAD, Vip,
 };
 use mesh_dataplane::interface_names::LOOPBACK;
 use mesh_policy::{Label, Policy};
@@ -19,6 +19,7 @@ use super::encryption::desired::{is_protected, is_protected_here, level};
 use super::facts::{LocalFacts, LocalTask};
 use super::kept_addresses::kept_addresses;
 use super::reachability::{has_dead_tunnel, is_lost, is_on_down_node, prefer};
+use super::request_proxy::desired::is_proxied;
 use super::weights::set_weights;
 use super::{egress, gateway_network};
 
@@ -38,6 +39,7 @@ pub fn desired_state(set: &AssignmentSet, facts: &LocalFacts) -> DesiredState {
     // The encrypted tunnel has its own probes.
     let probed = set.endpoints.values().filter(|_| !set.settings.encryption.refuses_plaintext());
     DesiredState {
+        // `RequestProxy::prepare` decides this, because a proxy drains after its last port is gone.
         request_proxy: false,
         node: local_node(set, facts),
         peers: others.values().copied().collect(),
@@ -239,7 +241,10 @@ fn vips(set: &AssignmentSet, backends: &Backends) -> Vec<Vip> {
                 service: name.clone(),
                 backends,
                 balancing: balancing_of(service),
-                proxied: None,
+                proxied: is_proxied(set, service, network).then(|| Proxied {
+                    ports: service.requests.ports.keys().copied().collect(),
+                    policy: service.callers.clone(),
+                }),
             })
         });
         vips.collect::<Vec<_>>()

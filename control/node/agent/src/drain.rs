@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use mesh_core::id::TaskId;
+use mesh_dataplane::desired::REQUEST_PROXY_SOURCE_PORTS;
 use mesh_runtime::Runtime;
 use mesh_runtime::error::{Origin, RuntimeError};
 use mesh_runtime::netns::run_in;
@@ -118,21 +119,22 @@ pub async fn stop(
 }
 
 /// Resets the inbound connections of a withdrawn canary, so that connection pools move to the old version. Spares the
-/// connections to the task's address in the `gateway` network, because the gateways close those between two requests.
-pub async fn reset_connections(netns: &Path, gateway: Option<IpAddr>) {
+/// connections to the task's address in the `gateway` network and those from request proxies to the `proxied` ports,
+/// because proxies close them between two requests.
+pub async fn reset_connections(netns: &Path, gateway: Option<IpAddr>, proxied: &[(IpAddr, u16)]) {
     // The task may close its listener soon, after which its connections cannot be recognised as inbound.
     let before = run_in(netns, Connections::count).await.unwrap_or_default();
     for delay in RESET_DELAYS {
         sleep(delay).await;
-        let before = before.clone();
-        let reset = move || {
-            before
-                .recount()?
-                .established
-                .iter()
-                .filter(|it| Some(it.local_address()) != gateway)
-                .try_for_each(Connection::reset)
+        let (before, proxied) = (before.clone(), proxied.to_vec());
+        let is_direct = move |it: &&Connection| {
+            let (address, (port, source)) = (it.local_address(), it.ports());
+            let is_proxied =
+                proxied.contains(&(address, port)) && REQUEST_PROXY_SOURCE_PORTS.contains(&source);
+            Some(address) != gateway && !is_proxied
         };
+        let reset =
+            move || before.recount()?.established.iter().filter(is_direct).try_for_each(Connection::reset);
         if let Err(error) = run_in(netns, reset).await
             && netns.exists()
         {

@@ -20,11 +20,6 @@ pub fn socket(run_dir: &Path) -> PathBuf {
     run_dir.join("gateway.sock")
 }
 
-/// Stops a gateway that no agent supervises. Succeeds if no gateway is running.
-pub async fn stop(run_dir: &Path) -> Result<(), Error> {
-    mesh_helper::client::stop(&socket(run_dir)).await
-}
-
 /// A handle to the node's gateway.
 pub struct Gateway {
     control: PathBuf,

@@ -84,6 +84,7 @@ pub mod node_network;
 pub mod outbox;
 pub mod pressure;
 pub mod reachability;
+pub mod request_proxy;
 pub mod resolver_config;
 #[cfg(any(test, feature = "testing"))]
 pub mod samples;
@@ -93,5 +94,6 @@ pub mod session;
 pub mod task_state_machine;
 mod tunnel_health;
 mod unassigned;
+mod upstream;
 pub mod volume_reporter;
 mod weights;

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::facts::LocalTask;
+use super::request_proxy::desired::is_proxied;
 use super::saved_state::SavedTask;
 use super::task_state_machine::{DeparturePhase, EndpointPhase, Failure, Process, Report, TaskRun, Wanted};
 use super::unassigned::NO_SERVICE;
@@ -190,9 +191,15 @@ impl ManagedTask {
         {
             let (netns, gateway) =
                 (prepared.netns.clone(), self.task.gateway_endpoint().map(|it| it.address));
+            let mut proxied = Vec::new();
+            if let Some(view) = set.services.get(&service) {
+                for endpoint in self.task.endpoints.iter().filter(|it| is_proxied(set, view, it.network)) {
+                    proxied.extend(view.requests.ports.keys().map(|port| (endpoint.address, *port)));
+                }
+            }
             self.withdrawal
                 .insert(JoinSet::new())
-                .spawn(async move { drain::reset_connections(&netns, gateway).await });
+                .spawn(async move { drain::reset_connections(&netns, gateway, &proxied).await });
         }
     }
 

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mesh_dataplane::desired::DNS_SERVER;
-use mesh_dataplane::{ApplyErrors, Dataplane, DataplaneError, Report};
+use mesh_dataplane::desired::{DNS_SERVER, DesiredState, PROXY_ENDPOINT};
+use mesh_dataplane::{ApplyErrors, Dataplane, DataplaneError};
 use mesh_dns::client::Launch;
 use mesh_dns::kernel_names::KernelNames;
 use mesh_dns::server::Args;
@@ -16,9 +16,10 @@ use mesh_helper::{Location, OWN_EXECUTABLE};
 use tokio::sync::Mutex;
 
 use super::encryption::Encryption;
-use super::gateway::Gateway;
+use super::gateway::{self, Gateway};
 use super::node_description::Describer;
 use super::node_network::{DesiredNetwork, NetworkError, NodeNetwork};
+use super::request_proxy::{self, RequestProxy};
 use super::resolver_config::DNS_PORT;
 
 const DNS_TABLE_FILE: &str = "dns.table";
@@ -41,6 +42,7 @@ pub struct Network {
     dns: Arc<Dns>,
     pub encryption: Encryption,
     pub gateway: Arc<Gateway>,
+    pub request_proxy: Arc<RequestProxy>,
 }
 
 impl Network {
@@ -56,13 +58,25 @@ impl Network {
         let launch = dns_launch(run_dir, &dataplane, own);
         let dns = Arc::new(Dns { launch, supervisor: Supervisor::start(), published: Mutex::default() });
         let gateway = Arc::new(Gateway::new(run_dir, dataplane.gateway_netns(), describer));
-        Self { dataplane, names_in_kernel: Arc::default(), dns, encryption, gateway }
+        let request_proxy = Arc::new(RequestProxy::new(run_dir, &dataplane, describer));
+        Self { dataplane, names_in_kernel: Arc::default(), dns, encryption, gateway, request_proxy }
     }
 
     /// Stops the DNS server when the node leaves the cluster. Fails if the server cannot be stopped.
     pub async fn stop_dns(&self) -> Result<(), mesh_helper::Error> {
         self.dns.supervisor.stop(self.dns.launch.location.control.clone()).await
     }
+}
+
+/// Stops a gateway and a request proxy that no agent supervises. Returns the name and the error of each that remains.
+pub async fn stop_proxies(run_dir: &Path) -> Vec<(&'static str, mesh_helper::Error)> {
+    let mut failures = Vec::new();
+    for (name, control) in
+        [("gateway", gateway::socket(run_dir)), ("request proxy", request_proxy::socket(run_dir))]
+    {
+        failures.extend(mesh_helper::client::stop(&control).await.err().map(|error| (name, error)));
+    }
+    failures
 }
 
 /// Stops the DNS server whose control socket is `control`. Succeeds if no server is listening there.
@@ -103,6 +117,21 @@ fn dns_launch(run_dir: &Path, dataplane: &Dataplane, own: SocketAddr) -> Launch 
 }
 
 impl Network {
+    /// Returns the endpoints that were left out. An error of the request proxy's namespace affects only the proxy.
+    async fn apply_to_dataplane(&self, view: &DesiredNetwork) -> Result<BTreeSet<u32>, NetworkError> {
+        let request_proxy = self.request_proxy.prepare(view).await;
+        match &self.dataplane.apply(DesiredState { request_proxy, ..view.state.clone() }).await {
+            Ok(report) => Ok(report.left_out.iter().filter_map(|problem| problem.endpoint).collect()),
+            Err(failure)
+                if let [error @ DataplaneError::Endpoint { id: PROXY_ENDPOINT, .. }] = &*failure.errors =>
+            {
+                self.request_proxy.suspend(error).await;
+                Ok(BTreeSet::new())
+            }
+            Err(failure) => Err(network_error(failure)),
+        }
+    }
+
     /// Sends the DNS table to the eBPF programs and to the DNS server, which handles the queries that the programs
     /// cannot answer. A failure of either update does not prevent the other.
     async fn publish_dns(&self, table: &Arc<Table>) -> Result<(), DnsError> {
@@ -123,20 +152,20 @@ impl Network {
 
 impl NodeNetwork for Network {
     async fn apply(&self, view: &DesiredNetwork) -> Result<BTreeSet<u32>, NetworkError> {
-        // The gateway runs in a namespace of the dataplane, so it stops before a change and starts after it.
+        // The proxies run in namespaces of the dataplane, so they stop before a change and start after it.
         let gateway = view.gateway.as_ref().filter(|_| view.state.has_gateway());
         if gateway.is_none() {
             self.gateway.stop().await;
         }
-        let applied = self.dataplane.apply(view.state.clone()).await;
-        let left_out =
-            |report: Report| report.left_out.iter().filter_map(|problem| problem.endpoint).collect();
-        let made = applied.map(left_out).map_err(|errors| network_error(&errors));
+        let made = self.apply_to_dataplane(view).await;
         let is_applied = !matches!(made, Err(NetworkError { endpoints: None, .. }));
         self.encryption.apply(view.encryption.as_ref(), is_applied).await;
-        if let Some(gateway) = gateway {
-            self.gateway.publish(gateway).await;
-        }
+        let routes = async {
+            if let Some(gateway) = gateway {
+                self.gateway.publish(gateway).await;
+            }
+        };
+        tokio::join!(routes, self.request_proxy.publish(view, is_applied));
         if !is_applied {
             return made;
         }
@@ -153,6 +182,10 @@ impl NodeNetwork for Network {
                 Err(NetworkError { message: format!("{made}; cannot update the DNS table: {error}"), ..made })
             }
         }
+    }
+
+    async fn outdated(&self) {
+        self.request_proxy.outdated().await;
     }
 }
 

@@ -77,6 +77,7 @@ pub async fn run<N: NodeNetwork>(
         tokio::select! {
             () = stop.cancelled() => return,
             changed = views.changed() => if changed.is_err() { return },
+            () = network.outdated() => {}
             () = tokio::time::sleep(wait.unwrap_or_default()), if wait.is_some() => {}
         }
     }

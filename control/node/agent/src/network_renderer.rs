@@ -24,6 +24,7 @@ use crate::encryption::desired::DesiredEncryption;
 use crate::facts::LocalFacts;
 use crate::gateway::desired::GatewayRenderer;
 use crate::node_network::DesiredNetwork;
+use crate::request_proxy::desired::{FrontendRenderer, Frontends};
 
 /// A map from each key to a non-empty set of values.
 type Index<K, V> = BTreeMap<K, BTreeSet<V>>;
@@ -45,6 +46,7 @@ pub struct NetworkRenderer {
     /// only one endpoint for each combination of node and network (each key of `locations`).
     pub summary: AssignmentSet,
     pub gateway: GatewayRenderer,
+    proxy: FrontendRenderer,
 }
 
 impl NetworkRenderer {
@@ -108,14 +110,19 @@ impl NetworkRenderer {
                 && has_same_encryption
         };
         let (old_facts, old_gateway) = (old_facts.filter(is_local), self.gateway.desired.clone());
-        self.gateway.render(set, facts, old_facts.as_ref().map(|_| &dirty), &self.endpoints);
-        let gateway = self.gateway.desired.clone();
+        let (dirty, old_frontends) = (old_facts.as_ref().map(|_| &dirty), self.proxy.frontends.clone());
+        self.gateway.render(set, facts, dirty, &self.endpoints);
+        self.proxy.render(set, facts, dirty, &self.endpoints);
+        let (gateway, frontends) = (self.gateway.desired.clone(), self.proxy.frontends.clone());
         let Some(old_facts) = old_facts else {
-            return (None, DesiredNetwork { gateway, ..network(set, &self.summary, facts) });
+            return (None, DesiredNetwork { gateway, frontends, ..network(set, &self.summary, facts) });
         };
         let before = network(&self.slice(&old, &affected, &changes), &old_summary, &old_facts);
         let after = network(&self.slice(set, &affected, &changes), &self.summary, facts);
-        (Some(DesiredNetwork { gateway: old_gateway, ..before }), DesiredNetwork { gateway, ..after })
+        (
+            Some(DesiredNetwork { gateway: old_gateway, frontends: old_frontends, ..before }),
+            DesiredNetwork { gateway, frontends, ..after },
+        )
     }
 
     /// Returns the assignments in `set` that belong to `services`.
@@ -157,7 +164,13 @@ fn network(set: &AssignmentSet, summary: &AssignmentSet, facts: &LocalFacts) -> 
     (state.probed, state.node) = (whole.probed, whole.node);
     state.sort();
     let encryption = DesiredEncryption::of(summary, &facts.node);
-    DesiredNetwork { state, names: Arc::new(dns_table(set, facts, 0)), encryption, gateway: None }
+    DesiredNetwork {
+        state,
+        names: Arc::new(dns_table(set, facts, 0)),
+        encryption,
+        gateway: None,
+        frontends: Frontends::new(),
+    }
 }
 
 /// Returns every DNS name that [`dns_table`] may derive from `set`, each with the service that owns the name. The

@@ -10,6 +10,7 @@ use mesh_dns::table::Table;
 
 use crate::encryption::desired::DesiredEncryption;
 use crate::gateway::desired::DesiredGateway;
+use crate::request_proxy::desired::Frontends;
 
 /// The complete desired network configuration of a node.
 #[derive(Debug, Clone, PartialEq)]
@@ -22,17 +23,20 @@ pub struct DesiredNetwork {
     pub encryption: Option<DesiredEncryption>,
     /// The configuration of the gateway, if the node runs one.
     pub gateway: Option<DesiredGateway>,
+    /// The ports that the request proxy serves.
+    pub frontends: Frontends,
 }
 
 impl DesiredNetwork {
     /// Applies an incremental update to this network configuration. `old` and `new` are partial configurations that
-    /// describe only the changed services, before and after the change. The encryption settings and the gateway are
+    /// describe only the changed services, before and after the change. The encryption settings and both proxies are
     /// always taken from `new`.
     pub fn replace_part(&mut self, old: &Self, new: Self) {
         self.state.replace_part(&old.state, new.state);
         Arc::make_mut(&mut self.names).apply(old.names.diff(&new.names));
         self.encryption = new.encryption;
         self.gateway = new.gateway;
+        self.frontends = new.frontends;
     }
 }
 
@@ -56,4 +60,9 @@ pub trait NodeNetwork: Clone + Send + Sync + 'static {
         &self,
         view: &DesiredNetwork,
     ) -> impl Future<Output = Result<BTreeSet<u32>, NetworkError>> + Send;
+
+    /// Waits until the last configuration must be applied again. The call must be cancel safe.
+    fn outdated(&self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
 }

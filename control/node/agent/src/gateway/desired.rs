@@ -5,18 +5,16 @@ use std::net::IpAddr;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use mesh_core::assignment::{AssignmentSet, EndpointView, ServiceView};
-use mesh_core::balancing::Method;
+use mesh_core::assignment::{AssignmentSet, ServiceView};
 use mesh_core::id::{SecretId, ServiceId};
 use mesh_core::object::{CertificateView, EndpointId, GATEWAY_NETWORK};
 use mesh_policy::Label;
-use mesh_proxy::gateway::protocol::{Backend, Certificate, Role, Secret, Service, Settings, Table};
+use mesh_proxy::forward::Upstream;
+use mesh_proxy::gateway::protocol::{Certificate, Secret, Service, Settings, Table};
 use mesh_route::{Host, Routing};
 
-use crate::desired_network::{is_usable, keep_best, prefer_near};
 use crate::facts::LocalFacts;
-use crate::reachability::{has_dead_tunnel, is_lost};
-use crate::weights::weigher;
+use crate::upstream::upstream;
 
 /// The desired configuration of a node's gateway.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,9 +72,8 @@ impl GatewayRenderer {
         for (id, view) in present.filter(|(_, view)| !view.routing.is_empty()) {
             self.names.insert(*id, view.name.clone());
             self.protected.extend(view.routing.password_secrets().next().map(|_| *id));
-            let tasks =
-                endpoints.get(id).into_iter().flatten().filter_map(|id| set.endpoints.get(id)).collect();
-            table.services.insert(view.name.clone(), service(set, view, backends(set, facts, view, tasks)));
+            let upstream = upstream(set, facts, view, GATEWAY_NETWORK, endpoints.get(id));
+            table.services.insert(view.name.clone(), service(set, view, upstream));
         }
         for change in self.certificates.diff(&set.certificates) {
             match change {
@@ -113,7 +110,7 @@ fn node_addresses(set: &AssignmentSet) -> Vec<IpAddr> {
     set.peers.values().filter(|peer| !peer.is_unproven).map(|peer| peer.address).chain(claimed).collect()
 }
 
-fn service(set: &AssignmentSet, view: &ServiceView, backends: Vec<Backend>) -> Service {
+fn service(set: &AssignmentSet, view: &ServiceView, upstream: Upstream) -> Service {
     let secret = |name: &String| {
         Some((name.clone(), Secret(String::from_utf8_lossy(set.route_secret(name)?.expose()).into_owned())))
     };
@@ -121,40 +118,8 @@ fn service(set: &AssignmentSet, view: &ServiceView, backends: Vec<Backend>) -> S
         routing: Routing::clone(&view.routing),
         clients: view.clients.as_ref().and_then(|it| it.list(Label::Clients)).cloned(),
         secrets: view.routing.password_secrets().filter_map(secret).collect(),
-        backends,
-        affinity: view.balancing.affinity,
-        // A canary that fails quickly has few requests in flight, and would get more than its share.
-        least_requests: view.balancing.method == Some(Method::LeastConnections) && view.canary.is_none(),
+        upstream,
     }
-}
-
-/// Gives each task its role. The preferred tasks are those that a VIP would use.
-fn backends(
-    set: &AssignmentSet,
-    facts: &LocalFacts,
-    service: &ServiceView,
-    mut tasks: Vec<&EndpointView>,
-) -> Vec<Backend> {
-    tasks.retain(|view| view.network == GATEWAY_NETWORK);
-    let mut healthy: Vec<_> = tasks.iter().copied().filter(|view| is_usable(view, facts)).collect();
-    keep_best(&mut healthy, |view| view, set, facts);
-    let mut near = healthy.clone();
-    prefer_near(&mut near, |view| view, service, set, facts);
-    let weight = weigher(set, &healthy);
-    let mut roles: BTreeMap<_, _> = healthy.iter().map(|view| (view.task, Role::Reserve)).collect();
-    roles.extend(near.iter().map(|view| (view.task, Role::Preferred)));
-    let backend = |view: &EndpointView| {
-        // Omitting an unreachable task makes the gateway stop waiting for its responses.
-        let can_drain = !is_lost(view, facts) && !has_dead_tunnel(view, set, facts);
-        Some(Backend {
-            role: roles.get(&view.task).copied().or(can_drain.then_some(Role::Draining))?,
-            task: view.task_name.clone(),
-            address: view.address,
-            version: view.spec_version,
-            weight: weight(view),
-        })
-    };
-    tasks.into_iter().filter_map(backend).collect()
 }
 
 #[cfg(test)]

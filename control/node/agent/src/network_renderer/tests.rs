@@ -30,9 +30,8 @@ impl Incremental {
             Some(old) => self.network.as_mut().unwrap().replace_part(&old, new),
             None => self.network = Some(new),
         }
-        let gateway =
-            set.gateway.as_ref().and_then(|_| NetworkRenderer::default().render(set, facts).1.gateway);
-        assert_eq!(self.network, Some(DesiredNetwork { gateway, ..network(set, set, facts) }));
+        let DesiredNetwork { gateway, frontends, .. } = NetworkRenderer::default().render(set, facts).1;
+        assert_eq!(self.network, Some(DesiredNetwork { gateway, frontends, ..network(set, set, facts) }));
         let reachable = |set| crate::reachability::reachable_down_nodes(set, facts);
         assert_eq!(reachable(&self.renderer.summary), reachable(set));
         names
@@ -44,8 +43,10 @@ impl Incremental {
 fn put_service(set: &mut AssignmentSet, number: u8, aliases: Vec<String>) {
     let (id, name) = (ServiceId::from_bits(1_000 + u128::from(number)), format!("s{number}"));
     Arc::make_mut(&mut set.names).services.insert(id, name::digest(&name));
+    let ports = aliases.iter().map(|_| (80, mesh_route::AppProtocol::Http)).collect();
     let view = ServiceView {
         name,
+        requests: mesh_route::RequestOptions { ports, ..Default::default() },
         created: 100 + u64::from(number),
         vips: [(net(FRONT), address(7, number))].into(),
         aliases: [(net(FRONT), aliases)].into(),

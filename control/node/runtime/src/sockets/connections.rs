@@ -30,6 +30,11 @@ impl Connection {
         self.0.local.to_canonical()
     }
 
+    /// Returns the local port and the peer's port.
+    pub fn ports(&self) -> (u16, u16) {
+        (self.0.port, self.0.peer_port)
+    }
+
     /// Returns whether the connection is still established. This is far cheaper than [`Connections::count`], for which
     /// the kernel scans the TCP table of the whole host.
     pub fn is_established(&self) -> io::Result<bool> {

@@ -255,7 +255,10 @@ pub fn in_networks<'a>(
             Some(_) => {}
             None => tasks.extend(healthy(store, service).map(|task| (task, network.id))),
         }
-        found = Some((service.spec.name.to_string(), format!("{host} is in network {name}"), own.is_none()));
+        let is_vip = service.endpoint.vips.get(&network.id) == Some(&address);
+        let description =
+            format!("{host} is in network {name}{}", balancing_note(store, task, service, port, is_vip));
+        found = Some((service.spec.name.to_string(), description, own.is_none()));
     }
     Ok(found.map(|(service, description, is_balanced)| Route {
         store,
@@ -267,6 +270,23 @@ pub fn in_networks<'a>(
         service,
         tasks,
     }))
+}
+
+/// Describes how the requests of `caller` are balanced, or returns an empty string unless `mesh.protocol` lists `port`.
+fn balancing_note(store: &Store, caller: &Task, service: &Service, port: Port, is_vip: bool) -> String {
+    let is_listed = !port.udp && service.spec.labels.parsed().protocols.contains_key(&port.number);
+    let Some(node) = caller.node.and_then(|id| store.node(id)).filter(|_| is_listed) else {
+        return String::new();
+    };
+    let name = &node.description.hostname;
+    match node.description.engine_labels.parsed().request_proxy {
+        _ if !is_vip => "; a task's own address bypasses the request proxy".to_owned(),
+        Some(true) => format!("; port {port} is balanced by request on {name}"),
+        Some(false) => {
+            format!("; port {port} is balanced by connection, because the request proxy on {name} has failed")
+        }
+        None => format!("; port {port} is balanced by request once {name} has started its request proxy"),
+    }
 }
 
 /// Returns the ID of the endpoint that carries the egress traffic of `task`, or 0 if the task has no networks. Fails if

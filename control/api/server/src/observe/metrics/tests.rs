@@ -104,6 +104,7 @@ fn full_metrics() -> Metrics {
             is_manager: true,
             ids: Some((ClusterId::from_bits(1), NodeId::from_bits(2))),
             certificate_expires_at: Some(1_800_000_000),
+            request_proxy: Some((true, 0)),
             gateway: Some(mesh_core::engine_info::GatewayStatus::Serving { problems: [].into() }),
             disk: Some((1, 2)),
             backed_up_at: Some(1_700_000_000),

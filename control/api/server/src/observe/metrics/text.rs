@@ -177,6 +177,13 @@ fn write_node(to: &mut Families<'_>, node: &NodeMetrics) -> fmt::Result {
         let help = "Whether the gateway has a disabled route or an unusable certificate.";
         to.flag("mesh_gateway_degraded", help, !problems.is_empty())?;
     }
+    if let Some((is_up, failures)) = node.request_proxy {
+        let help =
+            "Whether the request proxy has the current services. Only nodes that need the proxy report it.";
+        to.flag("mesh_request_proxy_up", help, is_up)?;
+        let help = "Number of times that the request proxy has crashed, hung or failed to start.";
+        to.one("mesh_request_proxy_failures", help, &ConstCounter::new(failures))?;
+    }
     if let Some((free, size)) = node.disk {
         let help = "Free space on the file system of meshd's data directory, in bytes.";
         to.one("mesh_disk_free_bytes", help, &ConstGauge::new(free))?;

@@ -45,6 +45,8 @@ pub struct NodeMetrics {
     pub certificate_expires_at: Option<i64>,
     /// The state of the gateway, if the node should run one.
     pub gateway: Option<GatewayStatus>,
+    /// Whether the request proxy serves and how often it has failed, if the node should run one.
+    pub request_proxy: Option<(bool, u64)>,
     /// The free and the total size of the file system that holds the data directory, in bytes.
     pub disk: Option<(u64, u64)>,
     /// The time of the newest cluster backup in this manager's backup directory, in seconds since the Unix epoch.

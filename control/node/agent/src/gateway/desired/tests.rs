@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use mesh_core::assignment::GatewayView;
+use mesh_core::assignment::{EndpointView, GatewayView};
 use mesh_core::balancing::Canary;
 use mesh_core::id::NodeId;
 use mesh_dataplane::Reachability;
+use mesh_proxy::forward::Backend;
+use mesh_proxy::forward::Role::{Draining, Preferred, Reserve};
 use mesh_route::Fallback;
 
-use super::Role::{Draining, Preferred, Reserve};
 use super::*;
 use crate::network_renderer::tests::Incremental;
 use crate::samples::{self, HERE, THERE, WEB};
@@ -34,7 +35,7 @@ fn web(set: &mut AssignmentSet) -> &mut ServiceView {
 
 fn render(incremental: &mut Incremental, set: &AssignmentSet, facts: &LocalFacts) -> Option<Vec<Backend>> {
     incremental.check(set, facts);
-    Some(incremental.network.as_ref()?.gateway.as_ref()?.table.services.get("Web")?.backends.clone())
+    Some(incremental.network.as_ref()?.gateway.as_ref()?.table.services.get("Web")?.upstream.backends.clone())
 }
 
 #[test]
