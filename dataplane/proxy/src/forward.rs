@@ -164,7 +164,7 @@ async fn time_out(limit: Option<Duration>, started: Instant, upload: &Upload) {
         }
         sleep_until(end).await;
     }
-    pending().await
+    pending::<()>().await;
 }
 
 /// Makes the attempts of a request. `is_opted_in` is set if `mesh.retry` covers the request.

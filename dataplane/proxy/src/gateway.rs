@@ -72,7 +72,7 @@ impl Gateway {
             async { tokio::join!(self.accept(http, None, &drain), self.accept(https, Some(tls), &drain)) };
         let routes = Arc::clone(&self.routes);
         self.shared.maintain(move || {
-            routes.load().services.values().for_each(|it| it.balancer.close_idle_connections())
+            routes.load().services.values().for_each(|it| it.balancer.close_idle_connections());
         });
         drain.until_stopped(work).await;
     }

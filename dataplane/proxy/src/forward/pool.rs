@@ -35,8 +35,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 const IDLE_TIMEOUT: Duration = Duration::from_millis(750);
 /// Time for which a gRPC connection is reused. gRPC servers announce the end of a connection, which makes a retry safe.
 const GRPC_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum time that a request waits for an HTTP/2 connection that another request is opening.
-const SHARING_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of concurrent streams on an HTTP/2 connection.
 const STREAMS_MAX: usize = 128;
 /// The flow control window of an HTTP/2 connection, in bytes. h2 derives its limit for queued small frames from it.
@@ -289,7 +287,7 @@ impl Task {
             return Ok((self.open(key, target).await?, true));
         }
         let opening = Arc::clone(&lock(&self.pool).entry(key.clone()).or_default().opening);
-        let _turn = timeout(SHARING_TIMEOUT, opening.lock()).await;
+        let _turn = timeout(CONNECT_TIMEOUT, opening.lock()).await?;
         if let Some(shared) = self.take(key, idle_timeout) {
             return Ok((shared, false));
         }

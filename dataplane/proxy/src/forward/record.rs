@@ -152,7 +152,7 @@ impl Record {
     pub(super) fn fail(&mut self, error: &Error) {
         self.judge(Outcome::Unavailable);
         self.conclude(|counts| {
-            *(if error.is_unprocessed() { &mut counts.refused } else { &mut counts.aborted }) += 1
+            *(if error.is_unprocessed() { &mut counts.refused } else { &mut counts.aborted }) += 1;
         });
     }
 
@@ -275,11 +275,14 @@ impl Drop for Record {
         if self.awaits_trailers() || (has_expired && self.response.is_none()) {
             self.end_call(if has_expired { GrpcStatus::DEADLINE_EXCEEDED } else { GrpcStatus::CANCELLED });
         }
-        let is_abandoned = !self.is_counted && self.is_abandoned();
+        let is_abandoned = self.attempt.is_some() && self.is_abandoned();
+        if is_abandoned {
+            self.judge(Outcome::Failure);
+        }
         self.conclude(|counts| counts.abandoned += u64::from(is_abandoned));
         let (sent, received) = (self.upload.received(), self.response_bytes);
         self.count(|counts| {
-            (counts.sent, counts.received) = (counts.sent + sent, counts.received + received)
+            (counts.sent, counts.received) = (counts.sent + sent, counts.received + received);
         });
         self.publish(elapsed);
     }

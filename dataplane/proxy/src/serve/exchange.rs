@@ -154,7 +154,7 @@ impl InFlight {
         let Some(record) = &mut self.record else { return polled };
         match &polled {
             Poll::Ready(Some(Ok(frame))) => {
-                record.response_bytes += frame.data_ref().map_or(0, Bytes::len) as u64
+                record.response_bytes += frame.data_ref().map_or(0, Bytes::len) as u64;
             }
             Poll::Ready(Some(Err(_))) => record.count(|counts| counts.reset += 1),
             _ => {}

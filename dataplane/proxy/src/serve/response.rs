@@ -14,7 +14,7 @@ pub type Response<B = UnsyncBoxBody<Bytes, BoxError>> = hyper::Response<B>;
 
 /// The reason why a proxy responds to a request itself. The message is public.
 #[derive(Debug, thiserror::Error)]
-pub enum Refusal {
+pub(crate) enum Refusal {
     #[error("the request needs exactly one valid host")]
     Host,
     #[error(transparent)]

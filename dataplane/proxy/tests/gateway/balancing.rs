@@ -43,7 +43,7 @@ async fn one_connection_follows_weights_zones_and_affinity() {
     world.edit("web", |web| web.upstream.method = Method::Affinity);
     assert!(spread(&world, &tasks, "").await.contains(&20));
     world.edit("web", |web| {
-        (web.upstream.method, web.upstream.backends[0].role) = (Method::Adaptive, Role::Reserve)
+        (web.upstream.method, web.upstream.backends[0].role) = (Method::Adaptive, Role::Reserve);
     });
     assert_eq!(spread(&world, &tasks, "").await, [0, 20]);
 }
