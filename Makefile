@@ -96,14 +96,16 @@ check: ## run the tests that do not need root
 .PHONY: test-programs
 test-programs: root
 	@.ci/setup tests
+	@$(if $(MESH_LONG),.ci/setup clients)
 	@echo '==> building meshd, meshctl and the tests'
 	@cargo build $(WORKSPACE) --bins --tests
 
 # The labs keep their data in memory, so that the result does not depend on the host's disk.
 # nextest starts a process for each test, so it skips the packet tests, which share their loaded eBPF programs.
+# A target's own `?=` overrides what it inherits from `test-full`, so these defaults depend on MESH_LONG.
 .PHONY: test
-test: export MESH_LAB_TMPFS ?= true
-test: export NEXTEST_PROFILE ?= features
+test: export MESH_LAB_TMPFS ?= $(if $(MESH_LONG),false,true)
+test: export NEXTEST_PROFILE ?= $(if $(MESH_LONG),full,features)
 test: test-programs ## run the unit, simulation, packet and namespace tests, and one lab test for each feature
 	@cargo test $(WORKSPACE) --doc --quiet
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test packet --quiet
