@@ -47,6 +47,9 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time that `swarm init` waits for this node's agent to open a session with the manager.
 const INIT_SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Maximum time that `swarm init` then waits for the node's first volume report.
+const INIT_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// A handle to the node daemon. Clones are cheap and share the same state.
 #[derive(Clone)]
 pub struct Daemon {
@@ -201,6 +204,9 @@ impl Daemon {
                     let node = member.membership().now().node;
                     daemon.set_status(Status::Active(Arc::clone(&member)));
                     wait_for_session(&member, INIT_SESSION_TIMEOUT).await;
+                    let _elapsed =
+                        tokio::time::timeout(INIT_REPORT_TIMEOUT, wait_for_volume_report(&member, node))
+                            .await;
                     Ok(node)
                 }
                 Err(error) => {
@@ -383,4 +389,16 @@ async fn wait_for_session(member: &ActiveNode, timeout: Duration) {
     if tokio::time::timeout(timeout, opened).await.is_err() {
         tracing::warn!("timed out waiting for a session with a manager; still trying");
     }
+}
+
+/// Waits until the store has the first volume report of `node`. The report changes the node's version, so a client that
+/// updates the node right after `swarm init` would otherwise fail with "update out of sequence".
+async fn wait_for_volume_report(member: &ActiveNode, node: NodeId) {
+    let Some(ActiveManager { raft, .. }) = member.manager().serving() else { return };
+    let mut commits = raft.commits();
+    let is_pending = || {
+        let store = raft.store();
+        store.tracks_volumes() && store.node(node).is_some_and(|node| node.description.volumes.is_none())
+    };
+    while is_pending() && commits.recv().await.is_ok() {}
 }
