@@ -35,6 +35,7 @@ PLACEHOLDERS = [
     (r"\d{4}-\d\d-\d\dT[\d:.]+(Z|[+-]\d\d:\d\d)", "TIME"),
     (r"\b10\.0\.\d+\.\d+|192\.0\.2\.1[12]", "ADDRESS"),
     (r"\bn[12]\b", "NODE"),
+    (r"^Up (Less than a|About a|\d+) (second|minute)s?", "Up DURATION"),
     # Swarm wraps its own messages in those of gRPC.
     (r"rpc error: code = \w+ desc = ", ""),
     # Swarm lists the services that use an object in the order of their random IDs.
@@ -54,6 +55,8 @@ def normalize(value, key=""):
         return sorted(items, key=str) if key in ("Ports", "Networks") else items
     if key in VARYING_FIELDS:
         return None
+    if key == "Created" and isinstance(value, int) and value > 0:
+        return "UNIX_TIME"
     if isinstance(value, str):
         for pattern, placeholder in PLACEHOLDERS:
             value = re.sub(pattern, placeholder, value).strip()

@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-use crate::harness::{Lab, bin, count, in_docker, wait_or_kill};
+use crate::harness::{Lab, bin, count, in_docker, is_in_docker, wait_or_kill};
 
 /// A shell script that keeps moving amounts between the rows of a table. Their sum is always 0.
 const SQLITE_LOAD: &str = "trap exit TERM; [ -e /data/db ] || sqlite3 /data/db 'begin; create table t (n, pad);
@@ -174,7 +174,9 @@ fn busy_postgres_is_backed_up_and_restored() {
         "rm /data/postmaster.pid; {start}; pg_amcheck --install-missing --heapallindexed postgres
          psql -Atc 'select (select sum(abalance) from pgbench_accounts) - coalesce(sum(delta), 0) from pgbench_history'"
     );
-    let run = format!("run --rm {client} -v copy:/data postgres:15 sh -ec");
+    // `run` goes directly to the lab's shared Docker Engine, where volume names start with the node's name.
+    let copy = if is_in_docker() { "n1-copy" } else { "copy" };
+    let run = format!("run --rm {client} -v {copy}:/data postgres:15 sh -ec");
     for round in 0..count(2, 20) {
         lab.shell(&dir, "meshctl volume backup data - | meshctl volume restore --node n1 copy -").ok();
         let output = lab.ctl(&run.split(' ').chain([check.as_str()]).collect::<Vec<_>>()).ok();
