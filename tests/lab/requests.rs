@@ -120,6 +120,30 @@ fn kernel_balances_while_proxy_is_dead_and_doctor_reports_it() {
     serving();
 }
 
+#[test]
+#[ignore = "run `make test-requests`"]
+fn proxy_that_cannot_start_stalls_no_update() {
+    let (lab, caller, web) = caller_and_web("noproxy");
+    let spread = || reached(&mut inside(&lab, &caller, || TcpStream::connect(web)).unwrap()).len();
+    let metrics = format!("curl -s --unix-socket {} http://n2/metrics", lab.socket(2).display());
+    let has = |sample: &str| lab.shell("/", &metrics).ok().contains(&format!("mesh_request_proxy_{sample}"));
+    for (failures, obstacle) in [(1, "request-proxy.sock.lock"), (2, "netns/mesh-proxy")] {
+        lab.shell("/", &format!("meshctl lab exec n2 -- mkdir /run/mesh/{obstacle}")).ok();
+        lab.must("service update -q --protocol 80/http --force web");
+        lab.wait_converged();
+        assert!(has("up 0") && spread() == 1 && lab.ctl(&["doctor"]).stderr.contains(obstacle));
+
+        lab.shell("/", &format!("meshctl lab exec n2 -- rmdir /run/mesh/{obstacle}")).ok();
+        lab.wait("a proxy to serve", || (has("up 1") && spread() == 2).then_some(()));
+        assert!(has(&format!("failures_total {failures}")));
+        assert!(lab.ctl(&["doctor"]).stderr.contains("the request proxy was replaced"));
+        lab.must("service update -q --protocol off web");
+        let has_namespace =
+            || lab.shell("/", "meshctl lab exec n2 -- ls /run/mesh/netns").ok().contains("mesh-proxy");
+        lab.wait("the proxy to stop", || (!has("up") && !has_namespace()).then_some(()));
+    }
+}
+
 /// Sends `SIGKILL` to the first task of `service`.
 pub fn kill_task(lab: &Lab, service: &str) {
     kill(Pid::from_raw(lab.running(service)[0].pid.try_into().unwrap()), Signal::SIGKILL).unwrap();

@@ -192,7 +192,7 @@ impl RequestProxy {
                 Err("the request proxy does not respond; meshd replaces it after 5 seconds".to_owned())
             }
             (Some(true), Some((time, reason))) if time.elapsed() < RECENT => Ok(Some(format!(
-                "the request proxy was replaced {} seconds ago after a crash or hang ({reason}); connections that were \
+                "the request proxy was replaced {} seconds ago after a failure ({reason}); connections that were \
                  opened without it are not balanced by request until they are reopened",
                 time.elapsed().as_secs()
             ))),
