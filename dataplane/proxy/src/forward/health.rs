@@ -20,6 +20,8 @@ const LOAD_FLOOR: f64 = 3.0;
 const TOLERANCE: f64 = 2.0;
 /// Maximum number of turns that a slow task loses before its latency is measured again.
 const LOST_TURNS_MAX: u8 = 32;
+/// Maximum number of lost turns that a task gets back once it has recovered. Brief stalls then leave the shares even.
+const TURNS_OWED_MAX: i16 = 128;
 /// Number of outcomes at which the counts are halved.
 const WINDOW: u8 = 40;
 /// Minimum number of recent failures for an ejection.
@@ -47,7 +49,10 @@ pub struct Health {
     /// The moving average of the latency's logarithm, which a single slow request hardly changes.
     log_latency: f64,
     samples: u8,
+    /// Number of turns that the task has lost since its latest request.
     lost_turns: u8,
+    /// Number of turns lost, minus those taken from other tasks.
+    turns_owed: i16,
     /// Number of turns that the task loses before it gets a request anyway.
     probe_interval: u8,
     outcomes: u8,
@@ -67,6 +72,7 @@ impl Health {
             log_latency: 0.0,
             samples: 0,
             lost_turns: 0,
+            turns_owed: 0,
             probe_interval: 1,
             outcomes: 0,
             failures: 0,
@@ -106,20 +112,26 @@ impl Health {
     }
 
     /// Decides whether `rival` gets this task's turn. `relative_weight` is this task's weight divided by the rival's.
-    pub fn loses_turn(&mut self, rival: &Self, relative_weight: f64) -> bool {
+    pub fn loses_turn(&mut self, rival: &mut Self, relative_weight: f64) -> bool {
         let is_measured = self.samples.min(rival.samples) == LATENCY_SAMPLES;
         let slowness = if is_measured { (self.log_latency - rival.log_latency).exp() } else { 1.0 };
         let load = (f64::from(self.waiting) / relative_weight.max(1.0) + LOAD_FLOOR)
             / (f64::from(rival.waiting) * relative_weight.min(1.0) + LOAD_FLOOR);
         // A task that fails quickly looks fast and idle.
-        if slowness * load <= TOLERANCE || rival.failed_at.is_some() {
+        let cost = if rival.failed_at.is_some() { 0.0 } else { slowness * load };
+        let loses = if cost <= TOLERANCE {
             (self.lost_turns, self.probe_interval) = (0, 1);
+            cost * TOLERANCE >= 1.0 && rival.turns_owed > self.turns_owed + 1
         } else if self.lost_turns >= self.probe_interval && load <= TOLERANCE {
             (self.lost_turns, self.probe_interval) = (0, LOST_TURNS_MAX.min(2 * self.probe_interval));
+            false
         } else {
             self.lost_turns = self.lost_turns.saturating_add(1);
-        }
-        self.lost_turns > 0
+            true
+        };
+        self.turns_owed = (self.turns_owed + i16::from(loses)).min(TURNS_OWED_MAX);
+        rival.turns_owed = (rival.turns_owed - i16::from(loses)).max(-TURNS_OWED_MAX);
+        loses
     }
 
     /// Records an outcome, and returns whether the task has to be [compared with its peers](Self::eject_if_outlier). The

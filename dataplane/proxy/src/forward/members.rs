@@ -122,10 +122,10 @@ impl Members {
             candidates.into_iter().max_by(|a, b| a.score(client).total_cmp(&b.score(client)))?
         } else {
             let first = take_turn(&mut candidates, now)?;
-            let rival = candidates.into_iter().choose(random).filter(|rival| {
+            let rival = candidates.into_iter().choose(random).take_if(|rival| {
                 method == Method::Adaptive
                     && random.random_bool((rival.health.warmth(now) / first.health.warmth(now)).min(1.0))
-                    && first.health.loses_turn(&rival.health, first.weight / rival.weight)
+                    && first.health.loses_turn(&mut rival.health, first.weight / rival.weight)
             });
             rival.unwrap_or(first)
         };

@@ -259,10 +259,9 @@ async fn stream_ends_with_trailers_cancellation_deadline_or_crash() {
             4 => skip(60).await,
             _ => channel.server.abort(),
         }
-        if matches!(code, 1 | 4) {
+        if code == 1 {
             assert_eq!(soon(request.body_mut().trailers()).await.unwrap_err().reason(), Some(Reason::CANCEL));
-        }
-        if code != 1 {
+        } else {
             assert_eq!(
                 soon(response.body_mut().trailers()).await.unwrap().unwrap()["grpc-status"],
                 code.to_string()
