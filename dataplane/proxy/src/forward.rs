@@ -44,6 +44,8 @@ use crate::lock;
 
 /// Maximum size of a message's headers, and of each buffer of a connection or stream, in bytes.
 pub(crate) const BUFFER_MAX: u32 = 64 << 10;
+/// Maximum number of headers in a message. In HTTP/2, a repeated header costs its sender only one byte.
+pub(crate) const HEADERS_MAX: usize = 256;
 /// The HTTP/2 flow control window of each stream, in bytes. It allows 20 MB/s at a round-trip time of 25 ms.
 pub(crate) const STREAM_WINDOW: u32 = 512 << 10;
 
@@ -69,15 +71,15 @@ pub(crate) enum Error {
 impl Error {
     /// Returns whether the task has provably not processed the request (RFC 9113, section 8.7).
     pub fn is_unprocessed(&self) -> bool {
-        let is_refusal = |error: &h2::Error| {
-            let reason = if error.is_go_away() { h2::Reason::NO_ERROR } else { h2::Reason::REFUSED_STREAM };
-            error.is_remote() && error.reason() == Some(reason)
-        };
-        match self {
-            Self::NoTask | Self::Connect(_) => true,
-            Self::Exchange(error) => error.source().and_then(|it| it.downcast_ref()).is_some_and(is_refusal),
-            Self::Gone | Self::Timeout | Self::Deadline | Self::Upload(_) => false,
-        }
+        matches!(self, Self::NoTask | Self::Connect(_)) || self.refusal().is_some()
+    }
+
+    /// Returns the HTTP/2 error with which the task has refused the stream.
+    fn refusal(&self) -> Option<&h2::Error> {
+        let Self::Exchange(error) = self else { return None };
+        let error: &h2::Error = error.source()?.downcast_ref()?;
+        let reason = if error.is_go_away() { h2::Reason::NO_ERROR } else { h2::Reason::REFUSED_STREAM };
+        (error.is_remote() && error.reason() == Some(reason)).then_some(error)
     }
 
     pub fn grpc_status(&self) -> GrpcStatus {
@@ -178,7 +180,7 @@ async fn try_tasks(
 ) -> Result<(Response<Incoming>, Lease), Error> {
     let is_repeatable = is_opted_in || head.method.is_idempotent();
     let is_other_version = target.uses_http2(head) != (target.protocol == BackendProtocol::H2c);
-    let (mut attempt, mut tried) = (balancer.attempt(target, &[], false).ok_or(Error::NoTask)?, Vec::new());
+    let (mut attempt, mut tried) = (balancer.attempt(target, &[], None).ok_or(Error::NoTask)?, Vec::new());
     loop {
         let task = Arc::clone(&attempt.task);
         record.begin(attempt);
@@ -210,10 +212,8 @@ async fn try_tasks(
         if !is_safe || !upload.can_rewind() {
             return result;
         }
-        // The only task gets a second attempt, because it may just have closed a pooled connection.
-        let may_repeat = tried.is_empty() && matches!(result, Ok(_) | Err(Error::Exchange(_)));
         tried.push(task.id);
-        match balancer.attempt(target, &tried, may_repeat).filter(|_| upload.rewind()) {
+        match balancer.attempt(target, &tried, result.as_ref().err()).filter(|_| upload.rewind()) {
             Some(next) => attempt = next,
             None => return result,
         }
@@ -229,8 +229,8 @@ pub(crate) async fn connect(
     target: Target<'_>,
     record: &mut Record,
 ) -> Option<(TcpStream, Arc<Task>)> {
-    let mut tried = Vec::new();
-    while let Some(attempt) = balancer.attempt(target, &tried, false) {
+    let (mut tried, mut cause) = (Vec::new(), None);
+    while let Some(attempt) = balancer.attempt(target, &tried, cause.as_ref()) {
         let task = Arc::clone(&attempt.task);
         record.begin(attempt);
         match task.connect(target).await {
@@ -239,7 +239,7 @@ pub(crate) async fn connect(
                 record.conclude(|counts| counts.opened += 1);
                 return Some((stream, task));
             }
-            Err(error) => record.fail(&error.into()),
+            Err(error) => record.fail(cause.insert(error.into())),
         }
         tried.push(task.id);
     }

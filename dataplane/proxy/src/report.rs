@@ -21,6 +21,9 @@ pub struct Report {
     /// The client addresses or task names that have reached their share of connections, requests or password checks.
     #[n(1)]
     pub limited: Vec<String>,
+    /// The edges on which a task has sent something else than valid HTTP, or has waited for the server to speak first.
+    #[n(2)]
+    pub not_http: Vec<Edge>,
 }
 
 /// The way in which requests reach a proxy.

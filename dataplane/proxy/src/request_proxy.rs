@@ -10,11 +10,13 @@
 
 mod aliases;
 pub mod client;
+mod half_close;
 pub mod protocol;
 pub mod server;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use hyper::Request;
@@ -26,9 +28,11 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use self::aliases::{Aliases, Link};
+use self::half_close::HalfClosable;
 use self::protocol::Update;
 use crate::forward::{Profile, Record, Subscription, Target, headers};
-use crate::report::{Measurements, Query};
+use crate::lock;
+use crate::report::{Edge, Measurements, Query};
 use crate::serve::clients::ConnectionPermit;
 use crate::serve::exchange::{Download, Exchange};
 use crate::serve::response::Response;
@@ -36,6 +40,10 @@ use crate::serve::{self, Shared};
 
 /// Maximum time that a connection waits for its aliases. The eBPF maps change before the table does.
 const TABLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which a silent caller of an unused frontend seems to wait for a greeting, as the clients of SMTP do.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of edges without HTTP in one report.
+const NOT_HTTP_MAX: usize = 64;
 
 /// The state that all connections share.
 pub struct RequestProxy {
@@ -85,12 +93,8 @@ impl RequestProxy {
         });
         drop(timeout(TABLE_TIMEOUT, resolved).await);
         let connection = Arc::new(Connection { proxy: self, permit: Arc::clone(permit), link: link? });
-        let link = &connection.link;
-        permit.set_peer(link.owner.into());
-        let respond = |request| Arc::clone(&connection).respond(request);
-        link.caller_removed
-            .run_until_cancelled(serve::http(stream, permit, link.retired.cancelled(), respond))
-            .await
+        permit.set_peer(connection.link.owner.into());
+        connection.link.caller_removed.run_until_cancelled(connection.serve(stream)).await
     }
 }
 
@@ -102,6 +106,33 @@ struct Connection {
 }
 
 impl Connection {
+    async fn serve(self: &Arc<Self>, stream: TcpStream) {
+        let Link { edge, client, has_input, retired, .. } = &self.link;
+        if !has_input.load(Relaxed) {
+            match timeout(GREETING_TIMEOUT, stream.peek(&mut [0])).await {
+                Ok(Ok(1..)) => has_input.store(true, Relaxed),
+                Err(_) if !has_input.load(Relaxed) => self.report_not_http(),
+                _ => {}
+            }
+        }
+        let stream = HalfClosable::new(stream, Arc::clone(&self.permit));
+        if serve::http(stream, &self.permit, retired.cancelled(), |request| Arc::clone(self).respond(request))
+            .await
+        {
+            let mut record =
+                Record::new(Some(&self.proxy.shared.meter), Arc::clone(edge), client.clone(), None);
+            record.conclude(|counts| counts.refused += 1);
+            self.report_not_http();
+        }
+    }
+
+    fn report_not_http(&self) {
+        let mut edges = lock(&self.proxy.shared.not_http);
+        if edges.len() < NOT_HTTP_MAX {
+            edges.insert(Edge::clone(&self.link.edge));
+        }
+    }
+
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Download> {
         let Link { edge, client, address, owner, outbound, balancer, .. } = &self.link;
         let mut exchange = match Exchange::new(request, &self.permit, (*owner).into()) {

@@ -4,12 +4,13 @@ pub mod clients;
 pub mod exchange;
 pub mod response;
 
+use std::collections::HashSet;
 use std::convert::Infallible;
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::body::Incoming;
@@ -29,8 +30,9 @@ use tokio::time::{sleep, timeout};
 use self::clients::{Clients, ConnectionPermit};
 use self::exchange::Download;
 use self::response::Response;
-use crate::forward::{BUFFER_MAX, Meter, Profile, STREAM_WINDOW, Subscription};
-use crate::report::{Measurements, Query, Report};
+use crate::forward::{BUFFER_MAX, HEADERS_MAX, Meter, Profile, STREAM_WINDOW, Subscription};
+use crate::lock;
+use crate::report::{Edge, Measurements, Query, Report};
 
 /// Maximum time for which a replaced proxy keeps serving its connections.
 pub const DRAIN_LIMIT: Duration = Duration::from_secs(30);
@@ -67,12 +69,14 @@ pub fn enter_namespace(location: &Location) -> Result<(), Error> {
 pub struct Shared {
     pub clients: Arc<Clients>,
     pub meter: Arc<Meter>,
+    /// See [`Report::not_http`].
+    pub not_http: Mutex<HashSet<Edge>>,
 }
 
 impl Shared {
     /// Creates the state. Call this before confining the process, because it reads the descriptor limit.
     pub fn new(profile: &'static Profile) -> Self {
-        Self { clients: Clients::new(profile).into(), meter: Meter::new() }
+        Self { clients: Clients::new(profile).into(), meter: Meter::new(), not_http: Mutex::default() }
     }
 
     /// Replies to `query`. `name` describes the client with a given address.
@@ -85,7 +89,11 @@ impl Shared {
         match query {
             Query::Report => {
                 let limited = self.clients.take_limited().into_iter().filter_map(name).collect();
-                Measurements::Report(Report { traffic: self.meter.take(), limited })
+                Measurements::Report(Report {
+                    traffic: self.meter.take(),
+                    limited,
+                    not_http: std::mem::take(&mut *lock(&self.not_http)).into_iter().collect(),
+                })
             }
             Query::Events => Measurements::Events(self.meter.events(subscription)),
         }
@@ -126,12 +134,13 @@ impl Shared {
 }
 
 /// Serves HTTP/1 or HTTP/2 on `stream`. The connection ends gracefully when the proxy is replaced or `retired` completes.
+/// Returns whether the client has sent something that hyper cannot parse.
 pub async fn http<F: Future<Output = Response<Download>> + Send + 'static>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     permit: &ConnectionPermit,
     retired: impl Future<Output = ()>,
     respond: impl Fn(Request<Incoming>) -> F,
-) {
+) -> bool {
     let (profile, mut builder) = (permit.profile(), auto::Builder::new(TokioExecutor::new()));
     builder
         .http1()
@@ -150,6 +159,9 @@ pub async fn http<F: Future<Output = Response<Download>> + Send + 'static>(
         .max_send_buf_size(BUFFER_MAX as usize)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(profile.stalled_uploads * STREAM_WINDOW);
+    if profile.is_transparent {
+        builder.http1().max_headers(HEADERS_MAX);
+    }
     let (is_http2, is_ending) = (Notify::new(), Arc::new(AtomicBool::new(false)));
     let service = service_fn(|request: Request<Incoming>| {
         let is_http1 = request.version() < Version::HTTP_2;
@@ -176,7 +188,7 @@ pub async fn http<F: Future<Output = Response<Download>> + Send + 'static>(
     tokio::select! {
         biased;
         () = ending => {}
-        _ = &mut serving => return,
+        served = &mut serving => return served.is_err_and(|it| it.downcast_ref().is_some_and(hyper::Error::is_parse)),
         () = permit.idle() => {}
     }
     serving.as_mut().graceful_shutdown();
@@ -184,4 +196,5 @@ pub async fn http<F: Future<Output = Response<Download>> + Send + 'static>(
         _ = serving => {}
         () = async { sleep(CLOSE_TIMEOUT).await; permit.idle().await } => {}
     }
+    false
 }

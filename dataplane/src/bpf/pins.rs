@@ -27,6 +27,7 @@ use mesh_abi::net::{
 };
 use mesh_abi::policy::{CounterKey, ResolvedKey, ResolvedNames, RuleEntry, RuleKey};
 use mesh_abi::probe::ProbedPeer;
+use mesh_abi::proxy::{ProxiedKey, ProxiedPort, ProxyTarget};
 use mesh_abi::{Be32, map, program};
 
 use crate::bpf::tcx::root_cause;
@@ -113,6 +114,8 @@ fn layouts() -> Vec<MapLayout> {
         layout::<Be32, NodeAddress>(map::NODE_ADDRESSES, MapType::Hash, None),
         layout::<u32, Be32>(map::EGRESS_SOURCES, MapType::Hash, None),
         layout::<EndpointKey, Frontend>(map::VIPS, MapType::Hash, None),
+        layout::<ProxiedKey, ProxiedPort>(map::PROXIED_PORTS, MapType::Hash, None),
+        layout::<ProxyTarget, u8>(map::PROXY_TARGETS, MapType::Hash, None),
         layout::<PublishedKey, Frontend>(map::PUBLISHED_PORTS, MapType::Hash, None),
         layout::<u32, u32>(map::BACKEND_SLICES, MapType::Array, Some(map::BACKEND_SLICES_LEN)),
         layout::<u32, u32>(map::ROUND_ROBIN, MapType::PerCpuArray, Some(map::ROUND_ROBIN_LEN)),

@@ -12,7 +12,7 @@ use tower::retry::budget::{Budget as _, TpsBudget};
 use super::health::Outcome;
 use super::members::{Demand, Members};
 use super::pool::Task;
-use super::{Target, Upstream};
+use super::{Error, Target, Upstream};
 use crate::lock;
 
 /// Maximum number of attempts for one request.
@@ -54,16 +54,19 @@ impl Balancer {
         lock(&self.members).tasks().for_each(|task| task.close_idle_connections());
     }
 
-    /// Starts an attempt, unless no task is left or the request may not be retried again. See [`Demand`].
+    /// Starts an attempt, unless no task is left or the request may not be retried again. `cause` is the error of the
+    /// previous attempt, if that attempt got no response.
     pub(super) fn attempt(
         self: &Arc<Self>,
         target: Target<'_>,
         tried: &[u64],
-        may_repeat: bool,
+        cause: Option<&Error>,
     ) -> Option<Attempt> {
         if tried.len() == ATTEMPTS_MAX {
             return None;
         }
+        // The only task gets a second attempt, because it may just have closed a pooled connection.
+        let may_repeat = tried.len() == 1 && matches!(cause, None | Some(Error::Exchange(_)));
         let (demand, now) =
             (Demand { client: target.client, sticky: target.sticky, tried, may_repeat }, Instant::now());
         let task = lock(&self.members).choose(demand, now, &mut rand::rng())?;
@@ -72,7 +75,10 @@ impl Balancer {
         if tried.is_empty() {
             self.budget.deposit();
         }
-        (tried.is_empty() || self.budget.withdraw()).then_some(attempt)
+        // Moving an unprocessed request to a working task adds no load. A complete outage has no such task.
+        let is_free = cause.is_some_and(Error::is_unprocessed)
+            && lock(&self.members).health(attempt.task.id).is_some_and(|it| it.is_working());
+        (tried.is_empty() || is_free || self.budget.withdraw()).then_some(attempt)
     }
 }
 

@@ -95,6 +95,11 @@ impl Health {
         self.unavailable < FAILURES_MIN || self.failed_at.is_none_or(|at| now - at > RETRY_PAUSE)
     }
 
+    /// Returns whether the latest request has succeeded.
+    pub fn is_working(&self) -> bool {
+        self.outcomes > 0 && self.failed_at.is_none()
+    }
+
     pub fn failure_rate(&self) -> f64 {
         f64::from(self.failures) / f64::from(self.outcomes.max(1))
     }

@@ -108,6 +108,7 @@ impl Members {
                     is_tried,
                     sticky != Some(member.task.id),
                     method != Method::Affinity && member.is_canary != to_canary,
+                    !tried.is_empty() && method != Method::Affinity && !member.health.is_working(),
                     member.health.is_ejected(now),
                     member.role,
                     if method == Method::LeastRequests { member.task.in_flight() } else { 0 },

@@ -25,7 +25,9 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::upload::{Upload, UploadBody};
-use super::{BUFFER_MAX, Backend, Caller, Error, Role, STREAM_WINDOW, Target, grpc, headers, tls};
+use super::{
+    BUFFER_MAX, Backend, Caller, Error, HEADERS_MAX, Role, STREAM_WINDOW, Target, grpc, headers, tls,
+};
 use crate::lock;
 
 /// Maximum time for the TCP handshake, and for the TLS handshake. It allows for two lost SYN segments.
@@ -35,6 +37,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 const IDLE_TIMEOUT: Duration = Duration::from_millis(750);
 /// Time for which a gRPC connection is reused. gRPC servers announce the end of a connection, which makes a retry safe.
 const GRPC_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of times that one attempt moves to another connection after a GOAWAY. Healthy servers limit the age or
+/// the requests of their connections, so this is neither a failure nor a retry.
+const RESENDS_MAX: u8 = 3;
 /// Maximum number of concurrent streams on an HTTP/2 connection.
 const STREAMS_MAX: usize = 128;
 /// The flow control window of an HTTP/2 connection, in bytes. h2 derives its limit for queued small frames from it.
@@ -73,6 +78,9 @@ struct Key {
     port: u16,
     /// The ID of the [`owner`].
     owner: Option<u64>,
+    /// The client whose body an HTTP/1 connection has carried. A task that leaves a body unread takes it for the start of
+    /// the next request, which must not be another client's.
+    uploader: Option<IpAddr>,
     is_http2: bool,
     tls: Option<ServerName<'static>>,
 }
@@ -201,7 +209,8 @@ impl Task {
     ) -> Result<(Response<Incoming>, Lease), Error> {
         let is_http2 = target.uses_http2(head);
         let idle_timeout = if grpc::is_call(head) { GRPC_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
-        let key = Key {
+        let mut key = Key {
+            uploader: None,
             port: target.port,
             owner: owner(target, is_http2).map(|it| it.id),
             is_http2,
@@ -210,9 +219,16 @@ impl Task {
         };
         self.in_flight.fetch_add(1, Relaxed);
         let mut lease = Lease { task: Arc::clone(self), is_fresh: false, sender: None, reuse: None };
+        let mut resent = 0;
         loop {
+            let pooled = [Some(target.client), None].into_iter().skip(key.owner.is_some().into()).find_map(
+                |uploader| {
+                    key.uploader = uploader;
+                    self.take(&key, idle_timeout)
+                },
+            );
             let mut sender;
-            (sender, lease.is_fresh) = match self.take(&key, idle_timeout) {
+            (sender, lease.is_fresh) = match pooled {
                 Some(pooled) => (pooled, false),
                 None => Box::pin(self.share_or_open(&key, target, idle_timeout)).await?,
             };
@@ -234,13 +250,23 @@ impl Task {
             };
             match response {
                 Ok(response) => {
+                    if key.owner.is_none() && !upload.is_empty() {
+                        key.uploader = Some(target.client);
+                    }
                     // The server's idle timer can start now, although a slow client reads the body much later.
                     lease.reuse =
                         (is_reusable && upload.is_complete()).then(|| (key, Instant::now() + idle_timeout));
                     lease.sender = Some(sender);
                     return Ok((response, lease));
                 }
-                Err(error) if error.message().is_none() => return Err(error.into_error().into()),
+                Err(error) if error.message().is_none() => {
+                    let error = Error::from(error.into_error());
+                    let is_recycled = !lease.is_fresh && error.refusal().is_some_and(h2::Error::is_go_away);
+                    if !is_recycled || resent == RESENDS_MAX || !upload.rewind() {
+                        return Err(error);
+                    }
+                    resent += 1;
+                }
                 Err(unsent) if lease.is_fresh => return Err(io::Error::other(unsent.into_error()).into()),
                 Err(_unsent) => {}
             }
@@ -322,6 +348,7 @@ impl Task {
             let mut builder = http1::Builder::new();
             let (sender, connection) = builder
                 .title_case_headers(true)
+                .max_headers(HEADERS_MAX)
                 .preserve_header_case(target.alias.is_some())
                 .max_buf_size(BUFFER_MAX as usize)
                 .handshake(TokioIo::new(stream))
@@ -330,6 +357,8 @@ impl Task {
             return Ok(Sender { protocol: Protocol::Http1(sender), shared });
         }
         let (sender, mut connection) = http2::Builder::new(executor.clone())
+            // Wait for the settings, because the server would refuse the streams beyond its limit.
+            .initial_max_send_streams(0)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_concurrent_reset_streams(RESET_STREAMS_MAX)
@@ -337,11 +366,11 @@ impl Task {
             .max_header_list_size(BUFFER_MAX)
             .handshake(TokioIo::new(target.caller.meter(stream)))
             .await?;
-        shared.limit.store(connection.current_max_send_streams(), Relaxed);
+        shared.limit.store(STREAMS_MAX, Relaxed);
         let weak = Arc::downgrade(&shared);
         executor.execute(std::future::poll_fn(move |context| {
-            if let Some(shared) = weak.upgrade() {
-                shared.limit.store(connection.current_max_send_streams().min(STREAMS_MAX), Relaxed);
+            if let (Some(shared), limit @ 1..) = (weak.upgrade(), connection.current_max_send_streams()) {
+                shared.limit.store(limit.min(STREAMS_MAX), Relaxed);
             }
             Pin::new(&mut connection).poll(context)
         }));

@@ -48,7 +48,7 @@ pub(crate) struct Record {
     id: u64,
     key: Key,
     client: Client,
-    /// `None` for a connection that is relayed without parsing.
+    /// `None` for a connection that does not carry HTTP.
     line: Option<(Method, Uri)>,
     upload: Upload,
     is_grpc: bool,
@@ -188,10 +188,13 @@ impl Record {
 
     /// Gives the method of a call its own series, if the task's headers or trailers show that the method exists.
     pub fn learn_method(&mut self, headers: &HeaderMap) {
-        if let (Some(meter), Some((_, uri)), None, true) =
-            (&self.meter, &self.line, &self.key.method, self.is_grpc)
-            && grpc::status(headers).is_some_and(|it| it != GrpcStatus::UNIMPLEMENTED)
-        {
+        if self.is_grpc && grpc::status(headers).is_some_and(|it| it != GrpcStatus::UNIMPLEMENTED) {
+            self.name_method();
+        }
+    }
+
+    fn name_method(&mut self) {
+        if let (Some(meter), Some((_, uri)), None) = (&self.meter, &self.line, &self.key.method) {
             self.key.method = meter.method(&self.key.edge, method_of(uri), true);
         }
     }
@@ -224,6 +227,11 @@ impl Record {
             && !self.is_abandoned()
         {
             self.blame_client();
+        }
+        // A server would have rejected an unknown method by now.
+        if matches!(grpc, Some(GrpcStatus::DEADLINE_EXCEEDED | GrpcStatus::CANCELLED)) && self.is_abandoned()
+        {
+            self.name_method();
         }
         self.judge(self.outcome());
         let latency = self.response.map_or_else(|| self.started.elapsed(), |(_, latency)| latency);

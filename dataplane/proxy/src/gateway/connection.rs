@@ -47,8 +47,8 @@ pub async fn serve(
             Arc::new(Connection { gateway: Arc::clone(&gateway), permit: Arc::clone(&permit), is_tls });
         let respond = |request| Arc::clone(&connection).respond(request);
         match stream {
-            Stream::Plain(stream) => Box::pin(http(stream, &permit, pending(), respond)).await,
-            Stream::Tls(stream) => Box::pin(http(stream, &permit, pending(), respond)).await,
+            Stream::Plain(stream) => _ = Box::pin(http(stream, &permit, pending(), respond)).await,
+            Stream::Tls(stream) => _ = Box::pin(http(stream, &permit, pending(), respond)).await,
             Stream::Fallback(stream, hello) => Box::pin(pass_on(&gateway, stream, hello, &permit)).await?,
         }
         Some(())

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, Weak};
 
 use tokio::time::Instant;
@@ -32,6 +33,7 @@ struct FrontendEntry {
     /// The table's entry, without its upstream.
     frontend: Frontend,
     balancer: Arc<Balancer>,
+    has_input: Arc<AtomicBool>,
     retired: DropGuard,
     /// The time of the entry's removal from the table. Connections that were steered earlier can still arrive.
     retired_at: Option<Instant>,
@@ -47,6 +49,8 @@ pub struct Link {
     pub owner: Ipv4Addr,
     pub outbound: Arc<Alias>,
     pub balancer: Arc<Balancer>,
+    /// Whether any caller has ever sent data to the frontend.
+    pub has_input: Arc<AtomicBool>,
     pub caller_removed: CancellationToken,
     /// The signal that the frontend is no longer proxied.
     pub retired: CancellationToken,
@@ -94,7 +98,13 @@ impl Aliases {
     fn new_frontend(&self, frontend: Frontend) -> FrontendEntry {
         let sibling = self.frontends.values().find(|it| it.frontend.service == frontend.service);
         let balancer = sibling.map(|it| it.balancer.sibling()).unwrap_or_default().into();
-        FrontendEntry { frontend, balancer, retired: CancellationToken::new().drop_guard(), retired_at: None }
+        FrontendEntry {
+            frontend,
+            balancer,
+            retired: CancellationToken::new().drop_guard(),
+            has_input: Arc::default(),
+            retired_at: None,
+        }
     }
 
     /// Closes idle connections to tasks, and forgets retired frontends.
@@ -112,7 +122,7 @@ impl Aliases {
 
     pub fn link(&self, caller: Ipv4Addr, frontend: Ipv4Addr) -> Option<Link> {
         let CallerEntry { endpoint, owner, outbound, removed } = self.callers.get(&caller)?;
-        let FrontendEntry { frontend, balancer, retired, .. } = self.frontends.get(&frontend)?;
+        let FrontendEntry { frontend, balancer, has_input, retired, .. } = self.frontends.get(&frontend)?;
         let mut shared = lock(outbound);
         let outbound = shared
             .upgrade()
@@ -126,6 +136,7 @@ impl Aliases {
             owner: *owner,
             outbound,
             balancer: Arc::clone(balancer),
+            has_input: Arc::clone(has_input),
             caller_removed: removed.token().child_token(),
             retired: retired.token().child_token(),
         })

@@ -174,6 +174,10 @@ impl ConnectionPermit {
         &self.activity.caller
     }
 
+    pub fn has_requests(&self) -> bool {
+        lock(&self.activity.state).requests > 0
+    }
+
     pub fn peer(&self) -> IpAddr {
         lock(&self.activity.state).peer
     }

@@ -21,10 +21,7 @@ use tower::BoxError;
 
 use super::clients::{ConnectionPermit, RequestPermit};
 use super::response::{Refusal, Response, boxed, failed_call};
-use crate::forward::{self, Balancer, Caller, Lease, Record, Target, Upload, grpc, headers};
-
-/// Maximum number of headers in HTTP/2, where each cookie is a header and a repeated header costs the client one byte.
-const HEADERS_MAX: usize = 256;
+use crate::forward::{self, Balancer, Caller, HEADERS_MAX, Lease, Record, Target, Upload, grpc, headers};
 
 type NextFrame = Poll<Option<Result<Frame<Bytes>, BoxError>>>;
 

@@ -162,3 +162,14 @@ async fn grpc_call_to_http1_service_blames_no_task() {
     response.await.unwrap();
     assert_eq!(world.report().traffic.into_iter().map(|(it, _)| it.task).collect::<Vec<_>>(), [None]);
 }
+
+#[tokio::test]
+async fn unread_body_never_precedes_request_of_another_client() {
+    const RESPONSE: &str = "HTTP/1.1 204 OK\r\n\r\n";
+    let (mut world, listener, _task) = with_reserve(Options::default()).await;
+    world.table.settings.trusted_proxies = vec!["127.0.0.1/32".parse().unwrap()];
+    world.apply();
+    let (_, (poisoned, _)) = tokio::join!(world.post("/", "GET /evil?"), answer(&listener, RESPONSE));
+    tokio::join!(world.get("/", "X-Forwarded-For: 192.0.2.7\r\n"), answer(&listener, RESPONSE));
+    assert_eq!(rest(poisoned).await, "GET /evil?");
+}

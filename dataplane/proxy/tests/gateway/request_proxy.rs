@@ -15,6 +15,7 @@ use mesh_proxy::request_proxy::RequestProxy;
 use mesh_proxy::request_proxy::protocol::{Endpoint, Frontend, Table, Upstream};
 use mesh_route::{AppProtocol, Prefix};
 use mesh_traffic::GrpcStatus;
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
@@ -142,6 +143,48 @@ async fn http1_messages_pass_unchanged_from_outbound_alias() {
 }
 
 #[tokio::test]
+async fn half_closed_caller_gets_response_with_many_headers() {
+    let (node, listener) = Node::start(1, |_| {}).await;
+    let response =
+        format!("HTTP/1.1 200 OK\r\n{}Content-Length: 1\r\n\r\n", "Set-Cookie: a=b\r\n".repeat(200));
+    for head in ["GET / HTTP/1.0\r\n\r\n", &keep_alive("GET /", "")] {
+        let mut client = open(node.address, head).await;
+        client.shutdown().await.unwrap();
+        let (mut server, seen) = answer(&listener, &response).await;
+        assert_eq!(statuses(&read_until(&mut client, "\r\n\r\n").await), [200]);
+        write(&mut server, "!").await;
+        assert_eq!((&*seen, &*rest(client).await), (head, "!"));
+    }
+}
+
+#[tokio::test]
+async fn other_protocols_are_reported() {
+    let (node, _listener) = Node::start(1, |_| {}).await;
+    let _awaits_greeting = open(node.address, "").await;
+    soon(async {
+        while node.report().not_http.is_empty() {
+            skip(1).await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    })
+    .await;
+    send(node.address, "\x16\x03\x01").await;
+    let report = node.report();
+    assert_eq!((report.not_http.len(), total(&report).outcomes(true)), (1, (1, 1)));
+}
+
+#[tokio::test]
+async fn method_that_only_expires_is_named() {
+    let mut channel = Channel::open(|_| {}).await;
+    let (response, mut body) = channel.call("Cart/Slow", "60S");
+    body.send_data("x".into(), true).unwrap();
+    let (mut request, _silent) = channel.accept().await;
+    request.body_mut().data().await.unwrap().unwrap();
+    skip(60).await;
+    assert_eq!((&*status(response).await, &*channel.node.report().traffic[0].0.method), ("4", "Cart/Slow"));
+}
+
+#[tokio::test]
 async fn processed_post_is_repeated_only_under_listed_path() {
     let (node, listener) = Node::start(9, |it| it.requests.retry = vec!["/safe".parse().unwrap()]).await;
     for (response, status) in [("", 502), (UNAVAILABLE, 503)] {
@@ -166,6 +209,47 @@ async fn outage_of_many_tasks_stays_within_retry_budget() {
         send(node.address, &(keep_alive("POST /", "").repeat(199) + &request("POST /", ""))).await;
     let (retries, reserve) = (total(&node.report()).retries, 50 * (1 + started.elapsed().as_secs() / 9));
     assert!(statuses(&responses) == [502; 200] && (50..=40 + reserve).contains(&retries), "{retries}");
+}
+
+#[tokio::test]
+async fn last_working_task_gets_all_refused_requests() {
+    let (node, listener) =
+        Node::start(3, |it| it.backends[1..].iter_mut().for_each(|it| it.address = OUTBOUND.into())).await;
+    let _task = Task::serve(listener);
+    let responses =
+        send(node.address, &(keep_alive("POST /", "").repeat(399) + &request("POST /", ""))).await;
+    assert_eq!(statuses(&responses), [200; 400]);
+}
+
+#[tokio::test]
+async fn stream_limit_and_goaway_are_not_failures() {
+    let (node, listener) = Node::start(1, |_| {}).await;
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            stream.set_nodelay(true).unwrap();
+            let mut server = h2::server::Builder::new()
+                .max_concurrent_streams(2)
+                .handshake::<_, Bytes>(stream)
+                .await
+                .unwrap();
+            tokio::spawn(async move {
+                while let Some(Ok((_, mut response))) = server.accept().await {
+                    response.send_response(Response::new(()), true).unwrap();
+                    if response.stream_id().as_u32() > 50 {
+                        server.graceful_shutdown();
+                    }
+                }
+            });
+        }
+    });
+    let (client, connection) = h2::client::handshake(open(node.address, "").await).await.unwrap();
+    tokio::spawn(connection);
+    let post =
+        |_| client.clone().send_request(Request::post("http://api/").body(()).unwrap(), true).unwrap().0;
+    for response in (0..60).map(post).collect::<Vec<_>>() {
+        assert_eq!(soon(response).await.unwrap().status(), 200);
+    }
+    assert_eq!(total(&node.report()).outcomes(true), (60, 0));
 }
 
 #[tokio::test]

@@ -163,7 +163,11 @@ pub struct Task {
 
 impl Task {
     pub async fn start(address: impl tokio::net::ToSocketAddrs) -> Self {
-        let ((listener, address), seen) = (listen(address).await, Arc::default());
+        Self::serve(listen(address).await.0)
+    }
+
+    pub fn serve(listener: TcpListener) -> Self {
+        let (address, seen) = (listener.local_addr().unwrap(), Arc::default());
         let log = Arc::clone(&seen);
         let service = hyper::service::service_fn(move |request| Self::respond(request, Arc::clone(&log)));
         tokio::spawn(async move {

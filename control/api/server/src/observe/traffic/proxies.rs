@@ -23,6 +23,11 @@ const TASK_SHARE: Resource = Resource {
     finding: "has reached its share of the request proxy's connections or requests, and the proxy refuses the excess; \
               check the task for leaked connections or streams",
 };
+const NOT_HTTP: Resource = Resource {
+    name: "request-proxy-syntax",
+    finding: "is not valid HTTP, so the request proxy cannot forward it; remove the port from mesh.protocol if it carries \
+              TLS or another protocol, and otherwise percent-encode the caller's URLs",
+};
 
 /// Maximum time that a reading waits for a proxy. A later report belongs to the next reading.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(200);
@@ -150,6 +155,12 @@ impl Feed {
         };
         let report = report.unwrap_or_default();
         report.limited.into_iter().for_each(P::record_limit);
+        for report::Edge { source, service, port } in report.not_http {
+            let target = Party::Service(service);
+            if let Some(caller) = P::caller(source).filter(|it| it.is_valid() && target.is_valid()) {
+                NOT_HTTP.reached(format_args!("traffic from {caller} to {target}:{port}"));
+            }
+        }
         let traffic;
         [traffic, self.gauges] = samples::<P>(report.traffic);
         if std::mem::replace(&mut self.has_read, true) { traffic } else { Vec::new() }
