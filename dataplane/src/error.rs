@@ -76,17 +76,19 @@ pub enum DataplaneError {
 pub struct ApplyErrors {
     /// The errors, in the order in which they occurred.
     pub errors: Vec<DataplaneError>,
+    /// The invalid entries of the desired state that were skipped.
+    pub left_out: Vec<crate::validate::Problem>,
 }
 
 impl ApplyErrors {
     /// Returns `Ok(done)` if `errors` is empty, and otherwise an error that holds all of them.
     pub(crate) fn check<T>(done: T, errors: Vec<DataplaneError>) -> Result<T, Self> {
-        if errors.is_empty() { Ok(done) } else { Err(Self { errors }) }
+        if errors.is_empty() { Ok(done) } else { Err(Self { errors, left_out: Vec::new() }) }
     }
 }
 
 impl<E: Into<DataplaneError>> From<E> for ApplyErrors {
     fn from(error: E) -> Self {
-        Self { errors: vec![error.into()] }
+        Self { errors: vec![error.into()], left_out: Vec::new() }
     }
 }

@@ -187,7 +187,10 @@ impl Reconciler {
         }
         let services = Arc::new(ServiceNumbers::of(&state));
         self.applied.send_replace(Applied { state: Some(Arc::new(state)), services });
-        Ok(Report { left_out, ..self.reconcile(None).await? })
+        match self.reconcile(None).await {
+            Ok(report) => Ok(Report { left_out, ..report }),
+            Err(failure) => Err(ApplyErrors { left_out, ..failure }),
+        }
     }
 
     /// Discards the cached state, reads everything from the kernel and repairs any differences.

@@ -126,7 +126,7 @@ impl Network {
                 if let [error @ DataplaneError::Endpoint { id: PROXY_ENDPOINT, .. }] = &*failure.errors =>
             {
                 self.request_proxy.suspend(error).await;
-                Ok(BTreeSet::new())
+                Ok(failure.left_out.iter().filter_map(|problem| problem.endpoint).collect())
             }
             Err(failure) => Err(network_error(failure)),
         }
