@@ -20,8 +20,9 @@ const ATTEMPTS_MAX: usize = 3;
 /// The period over which retries are limited to [`RETRY_RATIO`] of the requests plus [`RETRIES_PER_SECOND`].
 const BUDGET_PERIOD: Duration = Duration::from_secs(10);
 const RETRY_RATIO: f32 = 0.2;
-/// Half of a node's allowance, because the gateway and the request proxy each have a budget.
-const RETRIES_PER_SECOND: u32 = 5;
+/// Half of a node's allowance, because the gateway and the request proxy each have a budget. tower 0.5 forgets a
+/// retry after 60% of the period, so this value allows five retries per second.
+const RETRIES_PER_SECOND: u32 = 3;
 
 /// The tasks of one service. A balancer outlives changes to the service, so that a retry sees the current tasks.
 pub(crate) struct Balancer {
