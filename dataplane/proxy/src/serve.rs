@@ -124,7 +124,7 @@ impl Shared {
                 Ok((stream, peer)) if stream.set_nodelay(true).is_ok() => return (stream, peer),
                 Err(error) if error.kind() != io::ErrorKind::ConnectionAborted => {
                     tracing::warn!(%error, "cannot accept a connection; closing those of the busiest clients");
-                    self.clients.shed(1);
+                    self.clients.shed(1, 0);
                     sleep(TICK).await;
                 }
                 _ => {}
@@ -164,6 +164,10 @@ pub async fn http<F: Future<Output = Response<Download>> + Send + 'static>(
     }
     let (is_http2, is_ending) = (Notify::new(), Arc::new(AtomicBool::new(false)));
     let service = service_fn(|request: Request<Incoming>| {
+        // A flood of headers is expensive to decode even if each request is refused.
+        if request.headers().len() > 2 * HEADERS_MAX {
+            permit.expel();
+        }
         let is_http1 = request.version() < Version::HTTP_2;
         if !is_http1 {
             is_http2.notify_one();

@@ -7,14 +7,19 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use tokio::io::AsyncRead;
+use tokio::task::coop;
 use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 
 /// Size below which the data of a frame is copied out of its read buffer, in bytes.
 const SMALL_FRAME: usize = 8 << 10;
+/// Number of bytes that cost one of the 128 units of a Tokio task's budget. A connection thus yields after 32 KiB, because
+/// h2 decodes all that it can read at once, and compressed headers grow a hundredfold.
+const BYTES_PER_BUDGET_UNIT: usize = 256;
 
 /// The sender of a request, as users know it.
 #[derive(Clone)]
@@ -81,6 +86,12 @@ impl Caller {
     pub fn meter<S: AsyncRead>(&self, stream: S) -> InspectReader<S, impl FnMut(&[u8]) + use<S>> {
         let backlog = Arc::downgrade(&self.backlog);
         InspectReader::new(stream, move |data| {
+            for _ in 0..data.len() / BYTES_PER_BUDGET_UNIT {
+                let Poll::Ready(unit) = coop::poll_proceed(&mut Context::from_waker(Waker::noop())) else {
+                    break;
+                };
+                unit.made_progress();
+            }
             if let Some(backlog) = backlog.upgrade() {
                 backlog.fetch_add(data.len(), Relaxed);
             }

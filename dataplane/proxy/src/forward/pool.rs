@@ -20,7 +20,7 @@ use ring::digest::{SHA256, digest};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -32,6 +32,8 @@ use crate::lock;
 
 /// Maximum time for the TCP handshake, and for the TLS handshake. It allows for two lost SYN segments.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
+/// Maximum time for an HTTP/2 server's settings, as in gRPC's clients.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for which a connection is reused. A request that meets the server's own idle timeout cannot safely be repeated,
 /// and those timeouts start at one second.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(750);
@@ -43,13 +45,20 @@ const RESENDS_MAX: u8 = 3;
 /// Maximum number of concurrent streams on an HTTP/2 connection.
 const STREAMS_MAX: usize = 128;
 /// The flow control window of an HTTP/2 connection, in bytes. h2 derives its limit for queued small frames from it.
-const CONNECTION_WINDOW: u32 = 1024 * STREAM_WINDOW;
+const CONNECTION_WINDOW: u32 = 512 * STREAM_WINDOW;
 /// Maximum number of cancelled streams whose late frames are ignored. h2 counts other late frames as an attack.
 const RESET_STREAMS_MAX: usize = 4096;
 /// Time for which the connections to a removed task stay open, in case its node was only briefly unreachable.
 const REMOVAL_GRACE: Duration = Duration::from_secs(5);
 /// Time that an unused connection gets to send its last frames.
 const CLOSE_GRACE: Duration = Duration::from_millis(10);
+
+/// Number of connections to all tasks, each of which takes one of the process's descriptors.
+static OPEN: AtomicUsize = AtomicUsize::new(0);
+
+pub(crate) fn open_connections() -> usize {
+    OPEN.load(Relaxed)
+}
 
 /// A task and its pooled connections.
 pub(crate) struct Task {
@@ -106,6 +115,12 @@ struct Shared {
     /// Maximum number of concurrent requests.
     limit: AtomicUsize,
     closes: DropGuard,
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        OPEN.fetch_sub(1, Relaxed);
+    }
 }
 
 impl Sender {
@@ -313,7 +328,7 @@ impl Task {
             return Ok((self.open(key, target).await?, true));
         }
         let opening = Arc::clone(&lock(&self.pool).entry(key.clone()).or_default().opening);
-        let _turn = timeout(CONNECT_TIMEOUT, opening.lock()).await?;
+        let _turn = timeout(SETTINGS_TIMEOUT, opening.lock()).await?;
         if let Some(shared) = self.take(key, idle_timeout) {
             return Ok((shared, false));
         }
@@ -326,13 +341,12 @@ impl Task {
 
     async fn open(self: &Arc<Self>, key: &Key, target: Target<'_>) -> io::Result<Sender> {
         let stream = self.connect(target).await?;
-        let sender = if let Some(name) = &key.tls {
+        if let Some(name) = &key.tls {
             let stream = timeout(CONNECT_TIMEOUT, tls::connect(stream, name.clone(), key.is_http2)).await??;
             self.handshake(Box::new(stream), key.is_http2, target).await
         } else {
             self.handshake(stream, key.is_http2, target).await
-        };
-        sender.map_err(io::Error::other)
+        }
     }
 
     async fn handshake(
@@ -340,9 +354,10 @@ impl Task {
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         is_http2: bool,
         target: Target<'_>,
-    ) -> hyper::Result<Sender> {
+    ) -> io::Result<Sender> {
         let unused = owner(target, is_http2).map(|it| it.closed.child_token()).unwrap_or_default();
-        let executor = Executor { task: Arc::clone(self), unused };
+        let executor = Executor { task: Arc::clone(self), unused, polled: Arc::default() };
+        OPEN.fetch_add(1, Relaxed);
         let shared = Arc::new(Shared { limit: 1.into(), closes: executor.unused.clone().drop_guard() });
         if !is_http2 {
             let mut builder = http1::Builder::new();
@@ -352,12 +367,12 @@ impl Task {
                 .preserve_header_case(target.alias.is_some())
                 .max_buf_size(BUFFER_MAX as usize)
                 .handshake(TokioIo::new(stream))
-                .await?;
+                .await
+                .map_err(io::Error::other)?;
             executor.execute(connection.with_upgrades());
             return Ok(Sender { protocol: Protocol::Http1(sender), shared });
         }
         let (sender, mut connection) = http2::Builder::new(executor.clone())
-            // Wait for the settings, because the server would refuse the streams beyond its limit.
             .initial_max_send_streams(0)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
@@ -365,12 +380,24 @@ impl Task {
             .max_send_buf_size(BUFFER_MAX as usize)
             .max_header_list_size(BUFFER_MAX)
             .handshake(TokioIo::new(target.caller.meter(stream)))
-            .await?;
-        shared.limit.store(STREAMS_MAX, Relaxed);
+            .await
+            .map_err(io::Error::other)?;
+        // The server would refuse the streams beyond its limit, and hyper loses a queued stream at a GOAWAY.
+        let settings = async {
+            while connection.current_max_send_streams() == 0 {
+                tokio::select! {
+                            () = executor.polled.notified() => {}
+                            _ = &mut connection => return Err(io::Error::other("the task has not accepted HTTP/2")),
+                            () = self.removed() => return Err(ErrorKind::HostUnreachable.into()),
+                }
+            }
+            Ok(connection.current_max_send_streams())
+        };
+        shared.limit.store(timeout(SETTINGS_TIMEOUT, settings).await??.min(STREAMS_MAX), Relaxed);
         let weak = Arc::downgrade(&shared);
         executor.execute(std::future::poll_fn(move |context| {
-            if let (Some(shared), limit @ 1..) = (weak.upgrade(), connection.current_max_send_streams()) {
-                shared.limit.store(limit.min(STREAMS_MAX), Relaxed);
+            if let Some(shared) = weak.upgrade() {
+                shared.limit.store(connection.current_max_send_streams().min(STREAMS_MAX), Relaxed);
             }
             Pin::new(&mut connection).poll(context)
         }));
@@ -383,11 +410,18 @@ impl Task {
 struct Executor {
     task: Arc<Task>,
     unused: CancellationToken,
+    /// The signal that the connection may have made progress. hyper has none for received settings.
+    polled: Arc<Notify>,
 }
 
 impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Executor {
     fn execute(&self, work: F) {
-        let (Self { task, unused }, mut work) = (self.clone(), Box::pin(work));
+        let (Self { task, unused, polled }, mut work) = (self.clone(), Box::pin(work));
+        let mut work = std::future::poll_fn(move |context| {
+            let state = work.as_mut().poll(context);
+            polled.notify_one();
+            state
+        });
         tokio::spawn(task.while_present(async move {
             if unused.run_until_cancelled(&mut work).await.is_none() {
                 drop(timeout(CLOSE_GRACE, work).await);

@@ -36,7 +36,7 @@ impl Profile {
     pub const REQUEST_PROXY: &Self = &Self {
         is_transparent: true,
         streams: 4096,
-        stalled_uploads: 1024,
+        stalled_uploads: 512,
         requests: 16_384,
         cancellations_per_second: 8192,
         first_request_timeout: Duration::from_hours(1),

@@ -21,6 +21,8 @@ use crate::report::{Edge, Event};
 
 /// The HTTP methods that are counted separately.
 const HTTP_METHODS: [&str; 7] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OPTIONS"];
+/// The equivalents of the gRPC statuses that a server or its interceptors also return for an unknown method.
+const ANY_METHOD_STATUSES: [u16; 4] = [401, 403, 429, 501];
 /// Maximum length of a reported path, in bytes.
 const PATH_MAX: usize = 256;
 /// Maximum number of access log lines that wait for a slow log.
@@ -188,7 +190,7 @@ impl Record {
 
     /// Gives the method of a call its own series, if the task's headers or trailers show that the method exists.
     pub fn learn_method(&mut self, headers: &HeaderMap) {
-        if self.is_grpc && grpc::status(headers).is_some_and(|it| it != GrpcStatus::UNIMPLEMENTED) {
+        if self.is_grpc && grpc::status(headers).is_some_and(|it| !ANY_METHOD_STATUSES.contains(&it.http())) {
             self.name_method();
         }
     }
@@ -220,13 +222,13 @@ impl Record {
 
     fn settle(&mut self) {
         let (Some(status), grpc) = (self.status(), self.grpc) else { return };
-        // A client from outside could fail a good canary by withholding its request, or with an impossible deadline.
-        if grpc == Some(GrpcStatus::DEADLINE_EXCEEDED)
-            && matches!(self.client, Client::Outside(_))
-            && self.deadline.is_some()
-            && !self.is_abandoned()
-        {
-            self.blame_client();
+        // A client could get any task ejected by withholding its request, or with an impossible deadline. A task's short
+        // deadlines still count against a canary.
+        if grpc == Some(GrpcStatus::DEADLINE_EXCEEDED) && self.deadline.is_some() && !self.is_abandoned() {
+            self.attempt = None;
+            if matches!(self.client, Client::Outside(_)) {
+                self.blame_client();
+            }
         }
         // A server would have rejected an unknown method by now.
         if matches!(grpc, Some(GrpcStatus::DEADLINE_EXCEEDED | GrpcStatus::CANCELLED)) && self.is_abandoned()

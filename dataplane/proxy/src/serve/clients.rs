@@ -13,7 +13,7 @@ use mesh_helper::server::Drain;
 use nix::sys::resource::{Resource, getrlimit};
 use tokio::time::{Instant, sleep_until};
 
-use crate::forward::{Caller, Profile};
+use crate::forward::{Caller, Profile, open_connections};
 use crate::lock;
 
 /// Maximum number of connections plus requests in flight.
@@ -22,6 +22,9 @@ const LOAD_MAX: usize = 60_000;
 const HEAP_MAX: usize = 384 << 20;
 /// The typical memory of a connection or a request, in bytes.
 const UNIT: usize = 32 << 10;
+/// The size, in [`UNIT`]s, up to which a client is spared until the heap is a quarter too large. The memory of a flood
+/// outlasts its connections for a moment.
+const SMALL_CLIENT: usize = 128;
 /// Maximum number of limited clients in one report.
 const LIMITED_MAX: usize = 8;
 
@@ -95,26 +98,30 @@ impl Clients {
     pub fn enforce_capacity(&self) {
         let load = self.load.load(Relaxed);
         let heap = if load > 0 { heap_size() } else { 0 };
-        if load > self.capacity || heap > HEAP_MAX {
-            self.shed((16 * heap.saturating_sub(HEAP_MAX) / HEAP_MAX).clamp(1, 7));
+        if load.max(self.connections() + open_connections()) > self.capacity {
+            self.shed(1, 0);
+        }
+        if heap > HEAP_MAX {
+            let eighths = (16 * (heap - HEAP_MAX) / HEAP_MAX).clamp(1, 7);
+            self.shed(eighths, if eighths < 4 { SMALL_CLIENT } else { 0 });
         }
     }
 
-    /// Closes up to `eighths` of what the largest clients hold. Each client's oldest idle connections go first.
-    pub fn shed(&self, eighths: usize) {
+    /// Closes up to `eighths` of what the largest clients hold, but leaves each client `spared` [`UNIT`]s. A client's oldest
+    /// idle connections go first.
+    pub fn shed(&self, eighths: usize, spared: usize) {
         let mut all: Vec<_> =
             lock(&self.connections).values().map(|it| (*lock(&it.state), Arc::clone(it))).collect();
         all.sort_unstable_by_key(|(state, _)| Reverse((state.working > 0, state.deadline)));
         let (mut held, mut ranked) = (HashMap::<_, usize>::new(), Vec::new());
         for (State { peer, requests, .. }, activity) in all {
-            let backlog = if requests > 0 { activity.caller.backlog() / UNIT } else { 0 };
-            let size = activity.caller.connections().max(1) + requests + backlog;
+            let size = activity.caller.connections().max(1) + requests + activity.caller.backlog() / UNIT;
             let rank = held.entry(owner_of(peer)).or_default();
             *rank += size;
             ranked.push((*rank, size, peer, activity));
         }
         ranked.sort_by_key(|(rank, ..)| *rank);
-        let level = held.values().max().unwrap_or(&0) * (8 - eighths) / 8;
+        let level = spared.max(held.values().max().unwrap_or(&0) * (8 - eighths) / 8);
         let mut excess = (held.values().sum::<usize>() * eighths).div_ceil(8);
         while let Some((_, size, peer, activity)) = ranked.pop_if(|(rank, ..)| *rank > level && excess > 0) {
             excess = excess.saturating_sub(size);
@@ -172,6 +179,12 @@ impl ConnectionPermit {
 
     pub fn caller(&self) -> &Caller {
         &self.activity.caller
+    }
+
+    /// Closes the connection and reports its client.
+    pub fn expel(&self) {
+        self.clients.record_limit(self.peer());
+        self.activity.caller.closed.cancel();
     }
 
     pub fn has_requests(&self) -> bool {
@@ -262,7 +275,7 @@ impl Drop for RequestPermit {
         self.set_working(false);
         let mut state = lock(&self.connection.activity.state);
         state.requests -= 1;
-        if state.requests == 0 {
+        if state.requests == 0 && !self.connection.caller().has_unread_uploads() {
             self.connection.caller().release(usize::MAX);
         }
         self.connection.clients.load.fetch_sub(1, Relaxed);
@@ -287,6 +300,18 @@ mod tests {
             all.iter().filter(|it| it.activity.caller.closed.is_cancelled()).count()
         };
         assert_eq!((closed(&kept), closed(&flood), clients.take_limited()), (0, 2, vec![flood[0].peer()]));
+    }
+
+    #[test]
+    fn caller_is_charged_for_its_connections_to_tasks() {
+        let clients = Arc::new(Clients::new(Profile::REQUEST_PROXY));
+        let all = [1, 2, 2, 2].map(|host| clients.admit([244, 0, 0, host].into(), Drain::default()));
+        let _pooled: Vec<_> = (0..9).map(|_| all[0].caller().meter(tokio::io::empty())).collect();
+        let shed = |spared| {
+            clients.shed(1, spared);
+            all.each_ref().map(|it| it.caller().closed.is_cancelled())
+        };
+        assert_eq!([SMALL_CLIENT, 0].map(shed), [[false; 4], [true, false, false, false]]);
     }
 
     #[test]

@@ -356,6 +356,28 @@ async fn stream_ends_with_trailers_cancellation_deadline_or_crash() {
 }
 
 #[tokio::test]
+async fn withheld_request_ejects_no_task() {
+    let mut channel = Channel::open(|it| it.backends[0].weight = 100).await;
+    for _ in 0..6 {
+        let ((response, _body), _silent) = (channel.call("Cart/Add", "60S"), channel.accept().await);
+        skip(60).await;
+        assert_eq!(status(response).await, "4");
+    }
+    assert_eq!(total(&channel.node.report()).ejections, 0);
+}
+
+#[tokio::test]
+async fn header_flood_closes_connection_and_names_caller() {
+    let mut channel = Channel::open(|_| {}).await;
+    let flood = (0..1500).fold(Request::get("http://api/"), |request, _| request.header("a", "b"));
+    drop(channel.client.send_request(flood.body(()).unwrap(), true).unwrap().0.await);
+    assert_eq!(
+        (channel.node.proxy.connections(), channel.node.report().limited),
+        (0, vec!["web.1".to_owned()])
+    );
+}
+
+#[tokio::test]
 async fn truncated_http2_response_is_not_completed() {
     let mut channel = Channel::open(|_| {}).await;
     let (response, _) =
