@@ -20,7 +20,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct HalfClosable {
     stream: TcpStream,
     permit: Arc<ConnectionPermit>,
-    first_read: Option<Instant>,
+    has_read: bool,
+    /// The time at which the caller first paused after sending data.
+    paused: Option<Instant>,
     has_written: bool,
     /// The timer that runs while the end of input is hidden.
     hidden: Option<Pin<Box<Sleep>>>,
@@ -28,7 +30,7 @@ pub struct HalfClosable {
 
 impl HalfClosable {
     pub fn new(stream: TcpStream, permit: Arc<ConnectionPermit>) -> Self {
-        Self { stream, permit, first_read: None, has_written: false, hidden: None }
+        Self { stream, permit, has_read: false, paused: None, has_written: false, hidden: None }
     }
 }
 
@@ -39,13 +41,17 @@ impl AsyncRead for HalfClosable {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        if Pin::new(&mut self.stream).poll_read(context, buffer)?.is_pending() {
+            self.paused = self.paused.or_else(|| self.has_read.then(Instant::now));
+            return Poll::Pending;
+        }
         if buffer.filled().len() > before {
-            self.first_read.get_or_insert_with(Instant::now);
+            self.has_read = true;
             return Poll::Ready(Ok(()));
         }
         if !self.has_written
-            && self.first_read.is_some_and(|at| at.elapsed().as_micros() < ABANDONED_AFTER.into())
+            && self.has_read
+            && self.paused.is_none_or(|at| at.elapsed().as_micros() < ABANDONED_AFTER.into())
         {
             self.hidden.get_or_insert_with(|| Box::pin(sleep(RESPONSE_TIMEOUT)));
         }

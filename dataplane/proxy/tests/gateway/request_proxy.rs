@@ -207,7 +207,7 @@ async fn outage_of_many_tasks_stays_within_retry_budget() {
     let ((node, _), started) = (Node::start(200, |_| {}).await, std::time::Instant::now());
     let responses =
         send(node.address, &(keep_alive("POST /", "").repeat(199) + &request("POST /", ""))).await;
-    let (retries, reserve) = (total(&node.report()).retries, 50 * (1 + started.elapsed().as_secs() / 9));
+    let (retries, reserve) = (total(&node.report()).retries, 30 * (1 + started.elapsed().as_secs() / 5));
     assert!(statuses(&responses) == [502; 200] && (50..=40 + reserve).contains(&retries), "{retries}");
 }
 
