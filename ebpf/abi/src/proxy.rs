@@ -36,7 +36,7 @@ pub const OUTBOUND_ALIASES: u32 = 0xf800_0000;
 pub const ALIASED_INTERFACES: u32 = (1 << 26) - 1;
 
 /// Capacity of [`crate::map::PROXIED_PORTS`].
-pub const PROXIED_PORTS_LEN: u32 = 4_096;
+pub const PROXIED_PORTS_LEN: u32 = 1_024;
 /// Capacity of [`crate::map::PROXY_TARGETS`], which also holds recently removed ports.
 pub const PROXY_TARGETS_LEN: u32 = 2 * PROXIED_PORTS_LEN;
 
