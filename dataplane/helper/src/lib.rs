@@ -13,12 +13,14 @@ pub mod protocol;
 pub mod server;
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use error::Error;
+use nix::sched::{CloneFlags, setns};
 use protocol::{Identity, Message};
 
 /// Path of the running executable.
@@ -102,6 +104,13 @@ pub struct Location {
 }
 
 impl Location {
+    /// Moves the calling thread to the network namespace that leads to the tasks. Fails without root.
+    pub fn enter_namespace(&self) -> Result<(), Error> {
+        let Some(path) = &self.netns else { return Ok(()) };
+        let entered = File::open(path).and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNET)?));
+        entered.map_err(Error::file("enter network namespace", path))
+    }
+
     fn identity(&self, protocol: u16, executable: &Path) -> Result<Identity, Error> {
         let inspect = |path: &Path| path.metadata().map_err(Error::file("inspect", path));
         let executable = inspect(executable)?;

@@ -6,7 +6,6 @@ pub mod response;
 
 use std::collections::HashSet;
 use std::convert::Infallible;
-use std::fs::File;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -19,8 +18,6 @@ use hyper::service::service_fn;
 use hyper::{Request, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use mesh_helper::{Error, Location};
-use nix::sched::{CloneFlags, setns};
 use socket2::{Socket, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -56,13 +53,6 @@ pub fn listen(socket: &Socket) -> io::Result<()> {
     socket.set_nonblocking(true)?;
     socket.set_tcp_keepalive(&KEEPALIVE)?;
     socket.listen(BACKLOG)
-}
-
-/// Moves the calling thread to the network namespace from which the proxy reaches the tasks.
-pub fn enter_namespace(location: &Location) -> Result<(), Error> {
-    let Some(path) = &location.netns else { return Ok(()) };
-    let entered = File::open(path).and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNET)?));
-    entered.map_err(Error::file("enter network namespace", path))
 }
 
 /// The state that all connections of a proxy share.

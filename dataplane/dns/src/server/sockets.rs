@@ -1,12 +1,10 @@
 //! Opens the sockets on which the DNS server receives queries.
 
-use std::fs::File;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use mesh_helper::server::Descriptors;
 use mesh_helper::{Error, Location};
-use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
@@ -43,12 +41,9 @@ impl ClientKind {
 ///
 /// Only a temporary thread enters the namespace. The process stays in the node's namespace, from which it queries
 /// upstream resolvers.
-pub fn open_for_tasks(Location { listen, netns, .. }: &Location) -> Result<Descriptors, Error> {
+pub fn open_for_tasks(location @ Location { listen, .. }: &Location) -> Result<Descriptors, Error> {
     let inside = || {
-        if let Some(path) = netns {
-            let entered = File::open(path).and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNET)?));
-            entered.map_err(Error::file("enter network namespace", path))?;
-        }
+        location.enter_namespace()?;
         let socket =
             |kind, name| open(*listen, kind).map_err(Error::io(format!("listen on {listen} ({name})")));
         Ok([socket(Type::DGRAM, "udp")?.into(), socket(Type::STREAM, "tcp")?.into()])

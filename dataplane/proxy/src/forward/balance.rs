@@ -75,11 +75,12 @@ impl Balancer {
         let attempt = Attempt { balancer: Arc::clone(self), task, started: Some(now), is_sticky };
         if tried.is_empty() {
             self.budget.deposit();
+            return Some(attempt);
         }
         // Moving an unprocessed request to a working task adds no load. A complete outage has no such task.
         let is_free = cause.is_some_and(Error::is_unprocessed)
             && lock(&self.members).health(attempt.task.id).is_some_and(|it| it.is_working());
-        (tried.is_empty() || is_free || self.budget.withdraw()).then_some(attempt)
+        (is_free || self.budget.withdraw()).then_some(attempt)
     }
 }
 

@@ -82,7 +82,7 @@ pub fn prepare_request(head: &mut Parts, upload: &Upload) {
     let accepts_trailers = has_token(headers, TE, "trailers");
     remove_hop_by_hop(headers, upgrades);
     headers.remove(EXPECT);
-    if !upload.has_trailers() {
+    if !upload.keeps_trailers() {
         headers.remove(TRAILER);
     }
     if accepts_trailers {

@@ -236,12 +236,11 @@ impl Task {
         let mut lease = Lease { task: Arc::clone(self), is_fresh: false, sender: None, reuse: None };
         let mut resent = 0;
         loop {
-            let pooled = [Some(target.client), None].into_iter().skip(key.owner.is_some().into()).find_map(
-                |uploader| {
-                    key.uploader = uploader;
-                    self.take(&key, idle_timeout)
-                },
-            );
+            key.uploader = key.owner.is_none().then_some(target.client);
+            let mut pooled = self.take(&key, idle_timeout);
+            if pooled.is_none() && key.uploader.take().is_some() {
+                pooled = self.take(&key, idle_timeout);
+            }
             let mut sender;
             (sender, lease.is_fresh) = match pooled {
                 Some(pooled) => (pooled, false),
@@ -386,9 +385,9 @@ impl Task {
         let settings = async {
             while connection.current_max_send_streams() == 0 {
                 tokio::select! {
-                            () = executor.polled.notified() => {}
-                            _ = &mut connection => return Err(io::Error::other("the task has not accepted HTTP/2")),
-                            () = self.removed() => return Err(ErrorKind::HostUnreachable.into()),
+                    () = executor.polled.notified() => {}
+                    _ = &mut connection => return Err(io::Error::other("the task has not accepted HTTP/2")),
+                    () = self.removed() => return Err(ErrorKind::HostUnreachable.into()),
                 }
             }
             Ok(connection.current_max_send_streams())

@@ -101,7 +101,7 @@ impl Upload {
     }
 
     /// Returns whether any trailers are forwarded.
-    pub(super) fn has_trailers(&self) -> bool {
+    pub(super) fn keeps_trailers(&self) -> bool {
         self.0.as_deref().is_some_and(|source| lock(source).trailers.is_some())
     }
 
@@ -128,8 +128,9 @@ impl Upload {
     /// Detaches the previous attempt, unless that attempt has meanwhile read too much. Returns whether it did so.
     pub(super) fn rewind(&self) -> bool {
         self.0.as_deref().map(lock).is_none_or(|mut source| {
-            source.attempt += u8::from(source.can_rewind());
-            source.can_rewind()
+            let can_rewind = source.can_rewind();
+            source.attempt += u8::from(can_rewind);
+            can_rewind
         })
     }
 

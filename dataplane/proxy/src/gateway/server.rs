@@ -18,7 +18,7 @@ use super::client::{Launch, Reply, Request, merge};
 use super::protocol::{Status, Table, Update};
 use super::{Gateway, sockets};
 use crate::forward::Subscription;
-use crate::serve::{self, enter_namespace};
+use crate::serve;
 
 /// Maximum number of entries of one list in the status, which keeps the reply below the size limit of a frame.
 const ENTRIES_MAX: usize = 512;
@@ -33,7 +33,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(bound.map(Into::into))
     };
     mesh_helper::server::main::<Server, ()>(arguments, listen, |location, ()| {
-        enter_namespace(location).map(|()| Gateway::new())
+        location.enter_namespace().map(|()| Gateway::new())
     })
 }
 

@@ -17,16 +17,16 @@ use super::RequestProxy;
 pub use super::client::SUBCOMMAND;
 use super::client::{Launch, Reply, Request};
 use crate::forward::Subscription;
-use crate::serve::{self, enter_namespace};
+use crate::serve;
 
 /// Runs the request proxy until it is stopped. See [`mesh_helper::server::main`].
 pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let open = |location: &Location| {
-        enter_namespace(location)?;
+        location.enter_namespace()?;
         listen(location.listen).map_err(Error::io("listen for callers"))
     };
     mesh_helper::server::main::<Server, ()>(arguments, open, |location, ()| {
-        enter_namespace(location).map(|()| RequestProxy::new())
+        location.enter_namespace().map(|()| RequestProxy::new())
     })
 }
 
