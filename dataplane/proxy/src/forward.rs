@@ -60,6 +60,8 @@ pub(crate) enum Error {
     Gone,
     #[error("the task did not send a valid response: {0}")]
     Exchange(#[from] hyper::Error),
+    #[error("the task sent an unsupported response")]
+    Unsupported,
     #[error("the task has not responded within the service's mesh.timeout")]
     Timeout,
     #[error("the call's deadline has passed")]
@@ -84,7 +86,7 @@ impl Error {
 
     pub fn grpc_status(&self) -> GrpcStatus {
         match self {
-            Self::NoTask | Self::Connect(_) | Self::Gone => GrpcStatus::UNAVAILABLE,
+            Self::NoTask | Self::Connect(_) | Self::Gone | Self::Unsupported => GrpcStatus::UNAVAILABLE,
             Self::Exchange(error) => grpc::status_of_error(error),
             Self::Timeout | Self::Deadline => GrpcStatus::DEADLINE_EXCEEDED,
             Self::Upload(UploadError::TooLarge) => GrpcStatus::RESOURCE_EXHAUSTED,
@@ -187,6 +189,7 @@ async fn try_tasks(
         let result = task.exchange(target, head, upload, is_repeatable).await;
         let result = result.map_err(|error| upload.error().map_or(error, Error::Upload));
         let is_safe = match &result {
+            Ok((response, _)) if headers::is_unsupported(response, head) => return Err(Error::Unsupported),
             Ok((response, lease)) => {
                 if is_other_version {
                     lock(&balancer.dual_ports).insert(target.port);

@@ -7,7 +7,7 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, Scheme};
-use hyper::{HeaderMap, Request, Uri, Version};
+use hyper::{HeaderMap, Request, Response, StatusCode, Uri, Version};
 
 use super::upload::{Upload, UploadBody};
 
@@ -49,6 +49,14 @@ pub fn has_unknown_coding(headers: &HeaderMap) -> bool {
     list(headers, TRANSFER_ENCODING)
         .enumerate()
         .any(|(index, it)| index > 0 || !it.eq_ignore_ascii_case(b"chunked"))
+}
+
+/// Returns whether a response has an unknown transfer coding, or switches to a protocol that was not requested.
+pub(super) fn is_unsupported<B>(response: &Response<B>, request: &Parts) -> bool {
+    let protocol = response.headers().get(UPGRADE).and_then(|it| it.to_str().ok());
+    let is_requested = protocol.is_some_and(|it| has_token(&request.headers, UPGRADE, it));
+    (response.status() == StatusCode::SWITCHING_PROTOCOLS && !is_requested)
+        || has_unknown_coding(response.headers())
 }
 
 /// Removes the headers that apply to only one connection. `keeps_upgrade` keeps those of a protocol switch.

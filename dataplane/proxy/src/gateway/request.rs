@@ -245,11 +245,8 @@ impl<'a> Router<'a> {
         let verdict =
             timeout(AUTH_TIMEOUT, forward::send(&balancer, target, &mut head, &empty, &mut uncounted)).await;
         let Ok(Ok((verdict, lease))) = verdict else { return Err(Refusal::Authenticator) };
-        if verdict.status().is_informational() {
-            return Err(Refusal::Response);
-        }
         if !verdict.status().is_success() {
-            return self.exchange.relay(verdict, lease).map(Some);
+            return Ok(Some(self.exchange.relay(verdict, lease)));
         }
         for name in check.headers.iter().filter_map(|name| name.parse::<HeaderName>().ok()) {
             self.exchange

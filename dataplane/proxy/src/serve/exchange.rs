@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, StatusCode, Version};
@@ -65,26 +65,21 @@ impl Exchange {
     ) -> Result<Response, Refusal> {
         let record = self.record.as_mut().ok_or(Refusal::NoRoute)?;
         match forward::send(balancer, target, &mut self.head, &self.upload, record).await {
-            Ok((response, lease)) => self.relay(response, lease),
+            Ok((response, lease)) => Ok(self.relay(response, lease)),
             Err(error) if grpc::is_call(&self.head) => Ok(failed_call(&error)),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Converts a task's response for the client. Fails for a protocol switch that was not requested.
-    pub fn relay(&mut self, mut response: Response<Incoming>, lease: Lease) -> Result<Response, Refusal> {
+    /// Converts a task's response for the client.
+    pub fn relay(&mut self, mut response: Response<Incoming>, lease: Lease) -> Response {
         self.lease = Some(lease);
         let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-        let protocol = response.headers().get(UPGRADE).and_then(|it| it.to_str().ok());
-        let is_requested = protocol.is_some_and(|it| headers::has_token(&self.head.headers, UPGRADE, it));
-        if (switches && !is_requested) || headers::has_unknown_coding(response.headers()) {
-            return Err(Refusal::Response);
-        }
         headers::remove_hop_by_hop(response.headers_mut(), switches);
         if std::mem::replace(response.version_mut(), Version::HTTP_11) != Version::HTTP_2 {
-            return Ok(response.map(boxed));
+            return response.map(boxed);
         }
-        Ok(response.map(|body| boxed(Http2Body(body, self.permit.connection.caller().clone()))))
+        response.map(|body| boxed(Http2Body(body, self.permit.connection.caller().clone())))
     }
 
     /// Returns the ID of the task that has responded.

@@ -39,8 +39,6 @@ pub(crate) enum Refusal {
     Disabled,
     #[error("the authentication service is not available")]
     Authenticator,
-    #[error("the task sent an unsupported response")]
-    Response,
     #[error(transparent)]
     Forward(#[from] forward::Error),
 }
@@ -74,7 +72,7 @@ impl From<Refusal> for Response {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             Refusal::Forward(Timeout) => StatusCode::GATEWAY_TIMEOUT,
-            Refusal::Response | Refusal::Forward(_) => StatusCode::BAD_GATEWAY,
+            Refusal::Forward(_) => StatusCode::BAD_GATEWAY,
         };
         response
     }

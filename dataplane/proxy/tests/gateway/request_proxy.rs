@@ -158,6 +158,19 @@ async fn half_closed_caller_gets_response_with_many_headers() {
 }
 
 #[tokio::test]
+async fn rejected_response_counts_as_failure() {
+    let (node, listener) = Node::start(1, |_| {}).await;
+    for head in ["200 OK\r\nTransfer-Encoding: gzip", "101 OK\r\nUpgrade: x"] {
+        let client = open(node.address, &request("GET /", "")).await;
+        let _server = answer(&listener, &format!("HTTP/1.1 {head}\r\n\r\n")).await;
+        assert_eq!(
+            (statuses(&rest(client).await), total(&node.report()).outcomes(true)),
+            (vec![502], (1, 1))
+        );
+    }
+}
+
+#[tokio::test]
 async fn other_protocols_are_reported() {
     let (node, _listener) = Node::start(1, |_| {}).await;
     let _awaits_greeting = open(node.address, "").await;
