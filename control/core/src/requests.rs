@@ -38,6 +38,12 @@ pub(crate) fn warnings(old: Option<&Service>, service: &Service) -> Vec<String> 
     let mut all: Vec<_> = idle_labels(&service.spec)
         .map(|(key, reason)| format!("label {key} has no effect: {reason}"))
         .collect();
+    if service.spec.endpoint.mode == EndpointMode::Dnsrr
+        && service.spec.labels.parsed().canary_percent.is_some()
+    {
+        all.push("callers of a dnsrr service choose a task themselves, so its canary can get any share of their traffic; \
+             use the endpoint mode vip".to_owned());
+    }
     let published = || service.endpoint.ports.iter().filter(|it| it.protocol == Protocol::Tcp);
     for (port, protocol) in &service.spec.labels.parsed().protocols {
         if old.is_some_and(|old| old.spec.labels.parsed().protocols.get(port) == Some(protocol)) {

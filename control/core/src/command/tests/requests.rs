@@ -56,4 +56,5 @@ fn limits_of_request_labels_cause_warnings() {
     assert!(
         warnings(|spec| spec.endpoint.mode = EndpointMode::Dnsrr).contains("mesh.protocol has no effect")
     );
+    assert!(warnings(|spec| spec.labels = labels("update-canary=10%").into()).contains("any share"));
 }
