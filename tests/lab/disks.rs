@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::call::{Outcome, call};
 use crate::failover::{StopOnDrop, leader, managers_ready};
-use crate::harness::{Lab, TIMEOUT, count, node_name, number};
+use crate::harness::{Lab, TIMEOUT, bin, count, node_name, number};
 use crate::ingress::on;
 use crate::traffic::{assert_no_failures, load};
 
@@ -38,9 +38,9 @@ const RESERVED_BYTES: usize = 4 << 20;
 /// heartbeats.
 const LONG: Duration = Duration::from_secs(13);
 
-/// Returns the size of a manager's disk in bytes.
+/// Returns the size of a manager's disk in bytes. The disk also holds the built-in image, which is a copy of meshd.
 fn disk_size() -> u64 {
-    count(256, 1024) as u64 * (1 << 20)
+    bin().join("meshd").metadata().unwrap().len() + count(128, 896) as u64 * (1 << 20)
 }
 
 /// Separate loop-mounted file systems for the managers' data directories.
