@@ -105,12 +105,22 @@ fn error_text(task: &Task, store: &Store) -> String {
         format!("{err}: the task must run on the node that holds its volume ({MOVE_WITHOUT_DATA_HINT})")
     } else if store.is_held_back(task) {
         "update postponed until this task's node accepts new tasks".to_owned()
-    } else if task.accepts_connections() && store.tracks_releases() && store.misses_ingress(task) {
-        "the published ports wait for a free address in the ingress network".to_owned()
-    } else if task.accepts_connections() && store.misses_gateway(task) {
-        "the routes wait for a free address in the gateway's network".to_owned()
     } else {
-        err.clone()
+        missing_address(task, store).unwrap_or(err).to_owned()
+    }
+}
+
+/// Describes the address that a serving task still needs for its service's first published port or route. The leader
+/// assigns that address after the update has been committed, and only if the network has a free one.
+pub fn missing_address(task: &Task, store: &Store) -> Option<&'static str> {
+    let is_routed = || store.service(task.service).is_some_and(|service| service.spec.uses_gateway());
+    if !task.accepts_connections() || !store.tracks_releases() || task.spec.container.options.host_network {
+        None
+    } else if store.misses_ingress(task) {
+        Some("the published ports wait for an address in the ingress network")
+    } else {
+        (task.gateway_endpoint().is_none() && is_routed())
+            .then_some("the routes wait for an address in the gateway's network")
     }
 }
 

@@ -30,8 +30,7 @@ struct WatchedTask {
     task: Task,
     /// Whether the task was created from an older service spec and is due to be replaced.
     outdated: bool,
-    /// Whether the task is tied to a node on which it cannot run or be updated. This happens if the node is down, does
-    /// not accept new tasks, or no longer satisfies the placement constraints.
+    /// Whether the task is tied to a node on which it cannot run or be updated, or lacks the address for a port or route.
     waits_for_node: bool,
     /// Whether the task has been asked to stop, but may still serve its open connections.
     stopping: bool,
@@ -47,8 +46,7 @@ pub struct SlotTasks<'a> {
     pub ended: Option<&'a Task>,
     /// The newest task that was created from an older spec but is still meant to run until it is replaced.
     pub outdated: Option<&'a Task>,
-    /// The newest task that is stuck on its node. Such a task cannot run or be updated there, for example because the
-    /// node is down. It also cannot move to another node.
+    /// The newest task that is stuck on its node, for example because the node is down, or that waits for an address.
     pub waiting: Option<&'a Task>,
 }
 

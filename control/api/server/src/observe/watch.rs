@@ -349,7 +349,9 @@ fn network_object(found: &mesh_core::object::Network) -> Object {
 
 fn task_event(index: u64, found: &Task, store: &Store) -> WatchEvent {
     let object = Object::Task(Box::new(task::show(found, store)));
-    let waits_for_node = store.waits_for_node_recovery(found) || store.is_held_back(found);
+    let waits_for_node = store.waits_for_node_recovery(found)
+        || store.is_held_back(found)
+        || task::missing_address(found, store).is_some();
     WatchEvent::Put {
         index,
         object,

@@ -243,3 +243,26 @@ async fn watchers_are_notified_when_task_starts_or_stops_waiting_for_its_node() 
         assert_eq!(reported, (waits, waits), "{state:?}");
     }
 }
+
+#[tokio::test]
+async fn running_task_waits_for_the_address_of_its_first_port_or_route() {
+    for (setting, network) in [
+        (r#""Labels":{}"#, None),
+        (r#""EndpointSpec":{"Ports":[{"TargetPort":80}]}"#, Some("ingress")),
+        (r#""Labels":{"mesh.http":"example.com:80"}"#, Some("gateway")),
+    ] {
+        let client = Client::manager();
+        client.post("/services/create", &format!("{{{setting},{}", &WEB[1..])).await;
+        let mut task = samples::task(1, 1);
+        task.status.state = TaskState::Running;
+        client.add_task(task);
+        let mut lines = Lines::open(&client, "/mesh/v1/watch?kinds=task&service=web").await;
+        match lines.next().await {
+            Some(WatchEvent::Put { object: Object::Task(task), waits_for_node, .. }) => {
+                assert_eq!(waits_for_node, network.is_some(), "{setting}");
+                assert!(task.status.err.contains(network.unwrap_or_default()), "{}", task.status.err);
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+}

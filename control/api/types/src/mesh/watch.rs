@@ -25,8 +25,8 @@ pub enum WatchEvent {
         /// update.
         #[serde(default, skip_serializing_if = "blank")]
         outdated: bool,
-        /// Whether the object is a task that cannot be replaced until its node is up and accepts new tasks. The task's
-        /// error message gives the details.
+        /// Whether the object is a task that cannot be replaced until its node is up and accepts new tasks, or that has
+        /// no address yet for a new port or route. The task's error message gives the details.
         #[serde(default, skip_serializing_if = "blank")]
         waits_for_node: bool,
         /// Whether the object is a task that has been asked to stop, but may still serve its open connections.
