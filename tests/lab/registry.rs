@@ -18,6 +18,7 @@ pub const USER: &str = "ann";
 pub const PASSWORD: &str = "hunter2-at-the-lab";
 /// The bcrypt hash of [`PASSWORD`], as written by `htpasswd -B`.
 const HASH: &str = "$2b$05$b6MZPEQxeMpUOsKqkhkIaO9gptX6IqlLHr8HbMa.oPd7gPmb2tVyW";
+const CERTIFICATES: &str = "/etc/docker/certs.d";
 
 /// A running registry. Its certificate is installed in `/etc/docker/certs.d` until the value is dropped.
 pub struct Registry {
@@ -28,11 +29,16 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// Starts the registry. Each test needs its own `port`, because all tests install their certificates in
-    /// `/etc/docker/certs.d` under the registry's address and port.
-    pub fn start(lab: &Lab, port: u16) -> Self {
+    /// Starts the registry. All tests share `/etc/docker/certs.d`, so each claims a port by creating its directory there.
+    pub fn start(lab: &Lab) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let address = format!("{CLIENT_ADDRESS}:{port}");
+        let claim = |port| {
+            let address = format!("{CLIENT_ADDRESS}:{port}");
+            let trusted = Path::new(CERTIFICATES).join(&address);
+            fs::create_dir_all(CERTIFICATES).and_then(|()| fs::create_dir(&trusted)).ok()?;
+            Some((address, trusted))
+        };
+        let (address, trusted) = (5000..6000).find_map(claim).expect("a port should be unclaimed");
         let made = rcgen::generate_simple_self_signed([CLIENT_ADDRESS.to_string()]).unwrap();
         let file = |name: &str, text: String| fs::write(dir.path().join(name), text).unwrap();
         file("cert.pem", made.cert.pem());
@@ -48,8 +54,6 @@ impl Registry {
         });
         // The registry expects YAML. The settings can be written as JSON, which is valid YAML.
         file("config.yml", settings.to_string());
-        let trusted = Path::new("/etc/docker/certs.d").join(&address);
-        fs::create_dir_all(&trusted).unwrap();
         fs::copy(path("cert.pem"), trusted.join("ca.crt")).unwrap();
         let log = File::create(path("log")).unwrap();
         let serve = || {
@@ -125,14 +129,14 @@ impl Drop for Registry {
     fn drop(&mut self) {
         // Ignore errors, because the process and the directories may be gone already.
         let _ = (self.process.kill(), self.process.wait());
-        let _ = (fs::remove_dir_all(&self.trusted), fs::remove_dir("/etc/docker/certs.d"));
+        let _ = (fs::remove_dir_all(&self.trusted), fs::remove_dir(CERTIFICATES));
     }
 }
 
 #[test]
 fn private_image_is_pulled_with_user_credentials() {
     let lab = Lab::up("registry", 2);
-    let registry = Registry::start(&lab, 5000);
+    let registry = Registry::start(&lab);
     // The test cluster's initial Docker Engine cannot reach the registry. Kill that engine and start a new one on node
     // n1.
     if is_in_docker() {
@@ -204,7 +208,7 @@ fn private_image_is_pulled_with_user_credentials() {
 fn unused_images_are_removed_when_disk_is_low_if_they_can_be_pulled_again() {
     let env = [("MESHD_IMAGE_GC_THRESHOLD", "1%"), ("MESHD_IMAGE_GC_INTERVAL", "100ms")];
     let lab = Lab::with_env("pressure", &["--nodes", "1"], &env);
-    let registry = Registry::start(&lab, 5001 + u16::from(is_in_docker()));
+    let registry = Registry::start(&lab);
     if is_in_docker() {
         lab.fault(&["kill-engine"]);
         lab.start_default_engine(1);

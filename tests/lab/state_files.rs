@@ -387,7 +387,7 @@ fn deploy(lab: &Lab) {
 fn worker_and_manager_recover_from_each_damaged_state_file() {
     for round in 0..count(1, 3) {
         let lab = Lab::native_with_managers("files", 4, 3);
-        let registry = Registry::start(&lab, 5027);
+        let registry = Registry::start(&lab);
         let layer = empty_layer(&lab);
         lab.client(|| registry.push_with_layer("1", "1", &layer));
         fs::remove_file(layer).unwrap();
