@@ -164,6 +164,14 @@ impl Cluster {
                     self.server(node, socket).ok().filter(|path| *path == meshd)
                 });
             }
+            let has_standby = lab.inside(Machine::Node(node_name(node)), || {
+                Path::new("/run/mesh/encryption.standby").exists()
+            });
+            assert_eq!(
+                has_standby,
+                self.version() >= 3,
+                "a standby must exist unless it could meet release 0.2.0"
+            );
             // Check that the new DNS server has the cluster's records. Use a TXT query, because the eBPF programs would
             // answer an A query themselves.
             let probe = lab.running("probe").into_iter().find(|task| task.node == node).unwrap();

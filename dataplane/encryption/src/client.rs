@@ -43,6 +43,12 @@ impl Helper for Launch {
         &self.0
     }
 
+    /// After a downgrade to 0.2.0, a standby would restart the server that meshd has just killed. meshd can then unlink
+    /// the new control socket, which leaves the TAP device with a server that nobody can reach.
+    fn needs_standby(settings: &Settings) -> bool {
+        settings.peers.values().any(|peer| !peer.is_legacy)
+    }
+
     fn command_line(&self) -> (&Path, Vec<OsString>) {
         (Path::new(OWN_EXECUTABLE), vec![SUBCOMMAND.into()])
     }

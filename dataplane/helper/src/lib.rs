@@ -52,6 +52,11 @@ pub trait Helper: Sized + Send + Sync + 'static {
 
     fn location(&self) -> &Location;
 
+    /// Returns whether a helper that has a [standby](Self::STANDBY) needs that process while it serves `table`.
+    fn needs_standby(_table: &Self::Table) -> bool {
+        true
+    }
+
     /// Returns the executable, and all arguments except the flags of [`Location`].
     fn command_line(&self) -> (&Path, Vec<OsString>);
 

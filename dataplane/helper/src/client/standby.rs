@@ -59,6 +59,9 @@ impl<H: Helper> Standby<H> {
     }
 
     async fn send(&mut self, helper: &H, table: &Arc<H::Table>) -> Result<(), Error> {
+        if !H::needs_standby(table) {
+            return dismiss(&helper.location().control).await.map(|()| *self = Self::new());
+        }
         let is_usable = self.process.as_mut().is_some_and(|(child, _, location)| {
             location == helper.location() && matches!(child.try_wait(), Ok(None))
         });
@@ -144,8 +147,8 @@ async fn supervise<H: Helper>(helper: &H, request: &H::Request, dismissal: &Unix
     tracing::error!("the {} keeps failing; start meshd to restore it", H::NAME);
 }
 
-/// Configures the running helper, and returns `true` once it must be restarted. Returns `false` if a meshd from an older
-/// release, which dismisses no standby, has stopped or replaced the helper.
+/// Configures the running helper, and returns `true` once it must be restarted. Returns `false` if another process has
+/// stopped or replaced the helper.
 async fn watch<H: Helper>(helper: &H, request: &H::Request, failures: &mut u32) -> bool {
     loop {
         let running = match Connection::<H>::connect(&helper.location().control).await {
