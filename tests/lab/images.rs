@@ -1,7 +1,6 @@
 //! Tests the distribution of user-provided images between nodes, and image garbage collection.
 
-use std::path::PathBuf;
-use std::process::Command;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
@@ -20,6 +19,14 @@ pub const WHOAMI_HEALTH_CHECK: [&str; 6] = [
     "50ms",
 ];
 
+/// Writes a tar archive that contains `bin/whoami`. The `tar` program would fail when another lab links to meshd.
+pub fn pack_whoami(archive: &Path) {
+    let mut builder = tar::Builder::new(std::fs::File::create(archive).unwrap());
+    builder.sparse(false);
+    builder.append_path_with_name(bin().join("meshd"), "bin/whoami").unwrap();
+    builder.finish().unwrap();
+}
+
 /// Imports an image on a worker, so that no manager or registry has it. Checks that a service can still run that image
 /// on every node.
 #[test]
@@ -27,10 +34,7 @@ fn image_imported_on_worker_runs_on_all_nodes() {
     let lab = Lab::up("images", 2);
     let (root, saved) = (lab.disk(2).join("root.tar"), lab.disk(2).join("app.tar"));
     let (root, saved) = (root.to_str().unwrap(), saved.to_str().unwrap());
-    let program = ["--transform", "s,^meshd$,bin/whoami,", "meshd"];
-    let packed =
-        Command::new("tar").args(["-C", bin().to_str().unwrap(), "-cf", root]).args(program).status();
-    assert!(packed.unwrap().success());
+    pack_whoami(root.as_ref());
 
     lab.ctl(&["service", "create", "-d", "--name", "web", "me/app:1"]).ok();
     lab.wait("the task to report the missing image", || {

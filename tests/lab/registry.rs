@@ -10,7 +10,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use crate::harness::{CmdOutput, Lab, bin, in_docker, is_in_docker};
-use crate::images::{WHOAMI_HEALTH_CHECK, empty_layer, wait_for_log};
+use crate::images::{WHOAMI_HEALTH_CHECK, empty_layer, pack_whoami, wait_for_log};
 use crate::ingress::on;
 use crate::traffic::{responders, whoami};
 
@@ -98,11 +98,7 @@ impl Registry {
     /// responses.
     fn push_image(&self, tag: &str, version: &str) {
         let layer = self.dir.path().join("layer");
-        let packed = Command::new("tar")
-            .args(["-C", bin().to_str().unwrap(), "-cf", layer.to_str().unwrap()])
-            .args(["--transform", "s,^meshd$,bin/whoami,", "meshd"])
-            .status();
-        assert!(packed.unwrap().success());
+        pack_whoami(&layer);
         self.push_with_layer(tag, version, &layer);
     }
 
