@@ -113,14 +113,12 @@ fn error_text(task: &Task, store: &Store) -> String {
 /// Describes the address that a serving task still needs for its service's first published port or route. The leader
 /// assigns that address after the update has been committed, and only if the network has a free one.
 pub fn missing_address(task: &Task, store: &Store) -> Option<&'static str> {
-    let is_routed = || store.service(task.service).is_some_and(|service| service.spec.uses_gateway());
-    if !task.accepts_connections() || !store.tracks_releases() || task.spec.container.options.host_network {
+    if !task.accepts_connections() || !store.tracks_releases() {
         None
     } else if store.misses_ingress(task) {
         Some("the published ports wait for an address in the ingress network")
     } else {
-        (task.gateway_endpoint().is_none() && is_routed())
-            .then_some("the routes wait for an address in the gateway's network")
+        store.misses_gateway(task).then_some("the routes wait for an address in the gateway's network")
     }
 }
 

@@ -138,7 +138,8 @@ fn needs_addresses(store: &Store, task: &Task) -> bool {
     let joins_late = || {
         !task.status.state.is_final()
             && store.tracks_releases()
-            && (store.misses_ingress(task) || store.misses_gateway(task))
+            && (store.misses_ingress(task)
+                || (store.gateway_network().is_some() && store.misses_gateway(task)))
     };
     task.should_run() && (task.status.state == TaskState::New || joins_late())
 }

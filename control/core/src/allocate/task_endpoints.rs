@@ -47,7 +47,8 @@ pub(crate) fn task_networks(store: &Store, task: &Task) -> Vec<NetworkId> {
     let publishes = store.service(task.service).is_some_and(|service| service.joins_ingress());
     let ingress = store.ingress_network().filter(|_| publishes).map(|network| network.id);
     let own = task.spec.networks.iter().map(|attachment| attachment.network);
-    ingress.into_iter().chain(own).chain(store.is_routed(task).then_some(GATEWAY_NETWORK)).collect()
+    let gateway = store.gateway_network().filter(|_| store.is_routed(task)).map(|_| GATEWAY_NETWORK);
+    ingress.into_iter().chain(own).chain(gateway).collect()
 }
 
 fn full(network: &Network) -> AddressError {

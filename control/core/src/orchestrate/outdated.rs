@@ -19,10 +19,9 @@ impl Store {
             && self.ingress_network().is_some_and(|network| !joined(network.id))
     }
 
-    /// Returns whether the task needs an endpoint in the gateway network.
+    /// Returns whether the task needs an endpoint in the gateway network, even if that network does not exist yet.
     pub(crate) fn is_routed(&self, task: &Task) -> bool {
-        self.gateway_network().is_some()
-            && !task.spec.container.options.host_network
+        !task.spec.container.options.host_network
             && self.service(task.service).is_some_and(|service| service.spec.uses_gateway())
     }
 
