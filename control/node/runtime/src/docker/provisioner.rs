@@ -75,7 +75,7 @@ impl Inner {
             let reason = "no command specified".to_owned();
             return Err(RuntimeError::Start(StartFailure { origin: Origin::Spec, reason }));
         }
-        let lasting = launch.with_lasting_volumes(&resolved.image.config.volumes);
+        let lasting = launch.with_lasting_volumes(&resolved.image.config.volumes, now());
         let (has_anonymous_volumes, launch) = (lasting.is_some(), lasting.as_ref().unwrap_or(launch));
         let (images, engine) = (Arc::clone(&self.images), self.engine.clone());
         let (dir, wanted) = (self.task_dir(launch.id), launch.clone());

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use mesh_core::id::ServiceId;
 use mesh_core::spec::{Labels, Mount, MountSource};
+use mesh_core::time::Timestamp;
 use sha2::{Digest, Sha256};
 
 use super::{Volume, Volumes, disk_usage};
@@ -22,6 +23,8 @@ const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
 const TASK_LABEL: &str = "com.docker.swarm.task.name";
 const TARGET_LABEL: &str = "com.docker.swarm.task.mount";
+/// The label with the volume's creation [`Timestamp`]. Docker reports whole seconds, which cannot order a crash loop.
+const CREATED_LABEL: &str = "com.docker.swarm.task.created";
 
 /// Time for which the volumes of an unknown service are kept. A restored cluster backup lacks the newer services, and
 /// their data must not be deleted before a user notices.
@@ -30,7 +33,7 @@ const ORPHAN_LIFETIME: Duration = Duration::from_hours(24);
 impl TaskLaunch {
     /// Returns the launch with a named volume in place of each anonymous one, including those at `image_volumes`.
     /// Returns `None` if it has none, or if they are removed with the container.
-    pub(crate) fn with_lasting_volumes(&self, image_volumes: &[String]) -> Option<Self> {
+    pub(crate) fn with_lasting_volumes(&self, image_volumes: &[String], now: Timestamp) -> Option<Self> {
         let (creator, mut launch) = (self.volume_creator?, self.clone());
         // The runtimes decide what to do with the remaining paths.
         let is_ordinary = |path: &Path| {
@@ -52,6 +55,7 @@ impl TaskLaunch {
         }
         let mut own = self.container_labels();
         own.retain(|key, _| key == SERVICE_LABEL || key == TASK_LABEL);
+        own.insert(CREATED_LABEL.to_owned(), now.0.to_string());
         for mount in &mut launch.options.mounts {
             // A tmpfs has no data to keep.
             if let MountSource::Volume { name: name @ None, labels, driver_options, .. } = &mut mount.source
@@ -96,7 +100,10 @@ impl Histories {
             histories.entry(key).or_default().push(volume);
         }
         for history in histories.values_mut() {
-            history.sort_by_key(|volume| Reverse(volume.created_at));
+            history.sort_by_key(|volume| {
+                let precise = volume.spec.labels.get(CREATED_LABEL).and_then(|it| it.parse().ok());
+                Reverse(precise.map_or(volume.created_at, Timestamp))
+            });
         }
         histories.values().flatten().any(|volume| volume.users.is_empty()).then_some(Self(histories))
     }
