@@ -437,6 +437,8 @@ fn egress_to_allowed_name_works_immediately_after_dns_answer() {
     let connect_many = |pairs: usize| {
         inside(&lab, &app, || {
             for _ in 0..pairs {
+                // Stay within the task's limit of 2,000 queries per second.
+                thread::sleep(Duration::from_micros(500));
                 let stream = connect("api.example.org", 443).unwrap();
                 drop(listener.accept().unwrap());
                 SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
