@@ -1,4 +1,5 @@
-//! Tests that updating the dataplane incrementally gives the same result as applying the complete desired state.
+//! Tests that updating the dataplane incrementally gives the same result as applying the complete desired state, and
+//! does not disturb the packets that are being forwarded.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -9,7 +10,8 @@ use mesh_dataplane::validate::remove_invalid;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::world::{VNI, World};
+use crate::traffic::{udp, udp_echo, udp_server};
+use crate::world::{PUBLISHED, TARGET, VNI, World};
 
 /// Makes a random change to `state`. Names, IDs and addresses come from small ranges so that conflicts occur.
 ///
@@ -96,4 +98,26 @@ async fn full_resync_has_nothing_to_repair_after_incremental_updates() {
         let repairs = dataplane.resync().await.unwrap();
         assert!(repairs.is_empty(), "step {step}: {repairs:?} after {report:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn packet_reaches_its_task_while_endpoints_are_rewritten() {
+    let world = World::with_service(2, 1).await;
+    udp_server(&world.task(1).netns, Ipv4Addr::UNSPECIFIED, TARGET, "1");
+    let (node, mut state) = (world.nodes[0].address, world.state(0));
+    // Each update empties the flow cache, so with this many flows the programs look up the endpoint for most packets.
+    let sockets: Vec<_> = (0..200).map(|_| udp(&world.client, (node, PUBLISHED))).collect();
+    let client = std::thread::spawn(move || {
+        for socket in sockets.iter().cycle().take(mesh_tests::count(30_000, 1_000_000)) {
+            udp_echo(socket, "hello").unwrap();
+        }
+    });
+    for name in ["a", "b"].iter().cycle().take_while(|_| !client.is_finished()) {
+        // The kernel stores the second endpoint in the memory that the first one has just left.
+        for id in [1, 2] {
+            state.endpoints.get_mut(&id).unwrap().service = Some((*name).into());
+        }
+        world.nodes[0].dataplane().apply(state.clone()).await.unwrap();
+    }
+    client.join().unwrap();
 }

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::net::Ipv4Addr;
 
 use aya::Pod;
-use aya::maps::{Array, HashMap, IterableMap, MapData, MapError};
+use aya::maps::{Array, HashMap, IterableMap, MapData, MapError, PerCpuArray};
 use mesh_abi::addressing::INGRESS_VNI;
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, TCP, UDP};
 use mesh_abi::kept::KeptAddress;
@@ -23,11 +23,12 @@ use crate::plan::{FrontendKey, InstalledFrontend, MapKey, MapOperation, MapState
 pub(crate) struct Hash<K, V> {
     name: &'static str,
     map: HashMap<MapData, K, V>,
+    read_sections: PerCpuArray<MapData, u64>,
 }
 
 impl<K: Pod, V: Pod> Hash<K, V> {
     pub fn open(pins: &Pins, name: &'static str) -> Result<Self, BpfMapError> {
-        Ok(Self { name, map: pins.open(name)? })
+        Ok(Self { name, map: pins.open(name)?, read_sections: pins.open(map::READ_SECTIONS)? })
     }
 
     /// Calls `visit` for each entry. Stops early if `visit` returns `false`.
@@ -57,7 +58,27 @@ impl<K: Pod, V: Pod> Hash<K, V> {
     }
 
     pub fn insert(&mut self, key: K, value: V) -> Result<(), BpfMapError> {
+        self.wait_for_readers()?;
         self.map.insert(key, value, 0).map_err(BpfMapError::new("write", self.name))
+    }
+
+    /// Inserts `entries` with one system call. Their keys must be new, because the call cannot wait for the readers of
+    /// an entry that it replaces.
+    fn insert_new(&mut self, entries: Vec<(K, V)>) -> Result<(), BpfMapError> {
+        self.wait_for_readers()?;
+        put_all(&self.map, self.name, entries)
+    }
+
+    /// Waits until no program reads an entry that has been replaced or deleted ([`map::READ_SECTIONS`]). This takes at
+    /// most the time of one packet.
+    fn wait_for_readers(&self) -> Result<(), BpfMapError> {
+        let read = || self.read_sections.get(&0, 0).map_err(BpfMapError::new("read", map::READ_SECTIONS));
+        let mut busy: Vec<_> = read()?.iter().copied().enumerate().filter(|(_, it)| it % 2 == 1).collect();
+        while !busy.is_empty() {
+            let counters = read()?;
+            busy.retain(|(cpu, counter)| counters.get(*cpu) == Some(counter));
+        }
+        Ok(())
     }
 
     /// Removes `key`, and returns whether it was present.
@@ -169,18 +190,20 @@ impl Maps {
     }
 
     /// Applies `operations` in order and then invalidates the eBPF flow cache. Stops at the first error. Deleting a
-    /// missing entry is not an error.
-    pub fn apply(&mut self, operations: &[MapOperation]) -> Result<(), BpfMapError> {
+    /// missing entry is not an error. `observed` holds the current contents of the maps.
+    pub fn apply(&mut self, operations: &[MapOperation], observed: &MapState) -> Result<(), BpfMapError> {
         if operations.is_empty() {
             return Ok(());
         }
-        let puts_endpoint =
-            |operation: &MapOperation| matches!(operation, MapOperation::Put(_, MapValue::Endpoint(_)));
+        let adds_endpoint = |operation: &MapOperation| match operation {
+            MapOperation::Put(key, MapValue::Endpoint(_)) => !observed.entries.contains_key(key),
+            _ => false,
+        };
         let done =
-            operations.chunk_by(|one, next| puts_endpoint(one) && puts_endpoint(next)).try_for_each(|run| {
+            operations.chunk_by(|one, next| adds_endpoint(one) && adds_endpoint(next)).try_for_each(|run| {
                 match run {
                     [one] => self.change(one),
-                    many => self.put_endpoints(many),
+                    many => self.add_endpoints(many),
                 }
             });
         // Invalidate the cache even after an error, because earlier operations may already have changed the maps.
@@ -194,9 +217,9 @@ impl Maps {
         self.generation.set(0, next, 0).map_err(BpfMapError::new("write", map::GENERATION))
     }
 
-    /// Writes entries to the two endpoint maps. Uses batch system calls, because most map entries in a large cluster
+    /// Adds new entries to the two endpoint maps. Uses batch system calls, because most map entries in a large cluster
     /// are endpoints.
-    fn put_endpoints(&self, operations: &[MapOperation]) -> Result<(), BpfMapError> {
+    fn add_endpoints(&mut self, operations: &[MapOperation]) -> Result<(), BpfMapError> {
         let (mut by_address, mut by_id) = (Vec::new(), Vec::new());
         for operation in operations {
             match *operation {
@@ -209,8 +232,8 @@ impl Maps {
                 _ => {}
             }
         }
-        put_all(&self.endpoints.map, map::ENDPOINTS, by_address)?;
-        put_all(&self.endpoints_by_id.map, map::ENDPOINTS_BY_ID, by_id)
+        self.endpoints.insert_new(by_address)?;
+        self.endpoints_by_id.insert_new(by_id)
     }
 
     fn change(&mut self, operation: &MapOperation) -> Result<(), BpfMapError> {

@@ -141,6 +141,7 @@ fn layouts() -> Vec<MapLayout> {
         layout::<FragmentKey, FragmentPorts>(map::FRAGMENTS, MapType::LruHash, None),
         layout::<u32, u64>(map::EGRESS_PORTS, MapType::Array, Some(map::PORT_BITMAP_LEN)),
         layout::<u32, u32>(map::GENERATION, MapType::Array, Some(1)),
+        layout::<u32, u64>(map::READ_SECTIONS, MapType::PerCpuArray, Some(1)),
         layout::<u32, u32>(map::ENCRYPTION_DEVICE, MapType::Array, Some(1)),
         layout::<u32, u32>(map::HOST_DEVICE, MapType::Array, Some(1)),
         layout::<u32, Meter>(map::METERS, MapType::Array, Some(METERS_LEN)),

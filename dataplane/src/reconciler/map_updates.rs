@@ -113,7 +113,7 @@ impl Reconciler {
             &mut slices,
             Instant::now(),
         )?;
-        self.maps.apply(&operations)?;
+        self.maps.apply(&operations, &observed)?;
         for operation in &operations {
             observed.update(operation);
         }

@@ -39,20 +39,25 @@ use crate::maps::PAUSED_UNTIL;
 use crate::packet::early_fragments;
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{Reject, Verdict, count_drop, count_number, finish};
+use crate::read_section::ReadSection;
 use crate::{dns, policy, ports, tunnel};
 
 /// Processes a packet and executes the verdict. The optional argument `$known` is a function that looks the packet up
-/// in the flow cache, and it runs first. On a cache miss, the function `$program` does the full packet processing.
+/// in the flow cache, and it runs first. On a cache miss, the function `$program` does the full packet processing,
+/// in a [`ReadSection`]. `unguarded` saves that cost for a program that holds no reference into a hash map.
 ///
 /// This is a macro because a function passed as an argument is not always inlined. The BPF verifier rejects a
 /// non-inlined function whose return value is larger than an integer.
 macro_rules! run {
     ($ctx:ident, $program:expr) => {{ run!($ctx, $program, |_| None) }};
-    ($ctx:ident, $program:expr, $known:expr) => {{
+    ($ctx:ident, $program:expr, unguarded) => {{ run!($ctx, $program, |_| None, ()) }};
+    ($ctx:ident, $program:expr, $known:expr) => {{ run!($ctx, $program, $known, ReadSection::enter()) }};
+    ($ctx:ident, $program:expr, $known:expr, $guard:expr) => {{
         let skb = Skb($ctx.skb.skb);
         let verdict = match $known(skb) {
             Some(verdict) => verdict,
             None => {
+                let _guard = $guard;
                 skb.clear_paths();
                 let verdict = match $program(skb) {
                     Ok(verdict) => verdict,
@@ -141,7 +146,7 @@ pub fn uplink_xdp_generic(ctx: XdpContext) -> u32 {
 /// Adds tunnel headers to the probes with which the daemon tests the network paths to other nodes.
 #[classifier]
 pub fn uplink_egress(ctx: TcContext) -> i32 {
-    run!(ctx, overlay::to_uplink)
+    run!(ctx, overlay::to_uplink, unguarded)
 }
 
 /// Adds an Ethernet header to packets that arrive on an uplink without such headers, such as a VPN interface.
@@ -157,7 +162,7 @@ pub fn ip_uplink_ingress(ctx: TcContext) -> i32 {
 /// Equivalent of [`uplink_egress`] for an uplink without Ethernet headers.
 #[classifier]
 pub fn ip_uplink_egress(ctx: TcContext) -> i32 {
-    run!(ctx, overlay::to_ip_uplink)
+    run!(ctx, overlay::to_ip_uplink, unguarded)
 }
 
 /// Handles requests from host processes to published ports, and replies from host processes to tasks. Attached at tc
@@ -206,7 +211,7 @@ pub fn pause(_: TcContext) -> i32 {
 /// that connects the test nodes.
 #[classifier]
 pub fn fabric(ctx: TcContext) -> i32 {
-    run!(ctx, fabric::cross)
+    run!(ctx, fabric::cross, unguarded)
 }
 
 /// Drops a packet that has a VLAN tag. If the packet were forwarded, it would leave the uplink with its tag, so the

@@ -35,6 +35,7 @@ mod maps;
 mod packet;
 mod policy;
 mod ports;
+mod read_section;
 mod scratch;
 mod shared;
 mod tunnel;

@@ -283,15 +283,15 @@ fn egress_verdict(
     {
         return rule;
     }
-    let Some(resolved) = RESOLVED_ADDRESSES.lookup(ResolvedKey { policy, address, reserved: 0 }) else {
-        return verdict;
-    };
+    let destination = ResolvedKey { policy, address, reserved: 0 };
+    let Some(resolved) = RESOLVED_ADDRESSES.lookup(&destination) else { return verdict };
     store!(key, scope = Scope::Domains as u32);
     for name in &resolved.names {
         set_name(key, name);
         let by_name = evaluate_rules(key, port.into(), protocol.into());
         if by_name >= SAME_SERVICE {
-            return by_name;
+            // If the DNS server has just evicted the address, the entry may already hold another address's names.
+            return if RESOLVED_ADDRESSES.get_ptr(&destination).is_some() { by_name } else { verdict };
         }
     }
     verdict

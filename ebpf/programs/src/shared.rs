@@ -97,8 +97,9 @@ pub(crate) use store;
 
 /// An extension trait for looking up keys in the eBPF hash maps of [`crate::maps`].
 pub trait Lookup<K, V> {
-    /// Returns a reference to the map value for `key`. If the entry is removed while the reference is in use, the
-    /// kernel may reuse its memory for another key.
+    /// Returns a reference to the map value for `key`. If the entry is replaced or removed while the reference is in
+    /// use, the kernel may reuse its memory for another key. A [`crate::read_section::ReadSection`] prevents that in
+    /// the maps that only the daemon writes.
     fn lookup(&self, key: impl Borrow<K>) -> Option<&V>;
 }
 

@@ -34,6 +34,7 @@ use crate::packet::skb::{half_at, word_at};
 use crate::packet::verdict::{Verdict, count_bytes, count_drop, count_number};
 use crate::packet::{ETH_IPV4, is_mid_stream, nat, next_hop};
 use crate::ports;
+use crate::read_section::ReadSection;
 use crate::scratch::Arrival;
 use crate::shared::Shared;
 use crate::tunnel::{self, encryption, overlay};
@@ -169,6 +170,7 @@ fn by_hash(frame: XdpFrame, packet: &Plain, config: &NodeConfig) -> Option<(Be32
     if !is_sound || ingress::is_martian(src, dst) || frame.ifindex() != config.uplink_ifindex {
         return None;
     }
+    let _guard = ReadSection::enter();
     let arrival = Shared::new(Arrival::now(packet.key));
     let [sport, dport] = [ports as u16, (ports >> 16) as u16].map(Be16::from_raw);
     let key = FlowKey::new(INGRESS_VNI, Tuple { src, dst, sport, dport }, TCP);
