@@ -420,7 +420,7 @@ fn is_failing(
         task.accepts_connections() && task.running_at.is_some_and(|at| at + monitor <= draft.now())
     };
     let has_failed = tasks.iter().any(|task| {
-        (!task.status.err.is_empty() && task.departure.is_none()) || task.status.state == TaskState::Complete
+        (task.status.has_error() && task.departure.is_none()) || task.status.state == TaskState::Complete
     });
     let is_awaited = has_failed || tasks.iter().any(|task| task.should_run());
     (is_awaited && !tasks.iter().any(|task| is_stable(task))).then_some(has_failed)
@@ -462,7 +462,7 @@ fn obstacle(store: &Store, set: &VolumeSet, transfer: &VolumeMove) -> Option<Str
     let is_successor =
         |task: &&Arc<Task>| task.meta.created_version > transfer.started && set.is_mounted_by(task);
     let mut successors = store.node_tasks(transfer.to).filter(is_successor);
-    let failed = successors.find(|task| !task.status.err.is_empty());
+    let failed = successors.find(|task| task.status.has_error());
     // Do not quote the task's error. It can contain mount options, and viewers can read the reason for a failed move.
     let failure = failed.map(|task| {
         let service = &task.service_name;

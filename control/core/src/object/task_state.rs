@@ -74,6 +74,16 @@ pub struct TaskStatus {
     pub container: Option<ContainerStatus>,
 }
 
+impl TaskStatus {
+    /// The value of `err` while the task waits for its image. Docker's CLI shows no other text of a status.
+    pub const DOWNLOADING: &str = "downloading the image to this node";
+
+    /// Returns whether `err` describes a problem, as opposed to progress.
+    pub fn has_error(&self) -> bool {
+        !self.err.is_empty() && self.err != Self::DOWNLOADING
+    }
+}
+
 /// The status of a task's container and main process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ContainerStatus {

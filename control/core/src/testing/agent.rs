@@ -319,6 +319,10 @@ fn next_state(task: &Task, state: TaskState) -> Option<TaskState> {
 }
 
 fn status(state: TaskState, at: Timestamp) -> TaskStatus {
-    let err = if state == TaskState::Failed { "task: non-zero exit (1)" } else { "" };
+    let err = match state {
+        TaskState::Preparing => TaskStatus::DOWNLOADING,
+        TaskState::Failed => "task: non-zero exit (1)",
+        _ => "",
+    };
     TaskStatus { state, timestamp: at, message: state.to_string(), err: err.to_owned(), container: None }
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use mesh_core::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate, NodeRoleSpec};
 use mesh_core::id::TaskId;
-use mesh_core::object::{TaskDeparture, TaskState};
+use mesh_core::object::{TaskDeparture, TaskState, TaskStatus};
 use mesh_dataplane::ProbeResults;
 use mesh_identity::files::FileError;
 use mesh_process::essential;
@@ -210,7 +210,7 @@ impl Agent {
             }
             Event::AwaitsImage { task } => {
                 if let Some(entry) = self.tasks.get_mut(&task).filter(|entry| entry.run.busy.is_some())
-                    && entry.set_error("downloading the image to this node")
+                    && entry.set_error(TaskStatus::DOWNLOADING)
                 {
                     self.outbox.put(task, entry.status.clone());
                 }

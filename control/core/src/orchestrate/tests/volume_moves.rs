@@ -283,6 +283,19 @@ fn recreated_service_prefers_restored_volume_over_original_volume() {
 }
 
 #[test]
+fn volume_move_waits_while_target_downloads_image() {
+    let (mut cluster, service, home) = on_crowded_node(with_volume(1));
+    cluster.set_behaviour(Behaviour { step: secs(5), ..Behaviour::default() });
+    drain(&mut cluster, home);
+    advance_to(&mut cluster, Some(MovePhase::Copying));
+    cluster.end_move_step(&set(&cluster), None);
+    let is_downloading = |task: &Task| task.status.err == crate::object::TaskStatus::DOWNLOADING;
+    cluster.run_until(secs(30), |cluster| cluster.live(service).iter().any(is_downloading)).unwrap();
+    run_checked(&mut cluster, secs(30));
+    assert_eq!((phase(&cluster), set(&cluster).error), (Some(MovePhase::Syncing), None));
+}
+
+#[test]
 fn volume_move_error_omits_task_error() {
     let (mut cluster, _, home) = on_crowded_node(with_volume(1));
     let breaks = Some((TaskState::Preparing, TaskState::Failed));
