@@ -189,5 +189,7 @@ fn example_stack_survives_task_that_fills_its_node() {
     shop.assert_stored(&loads);
     let findings = lab.ctl(&["doctor"]).stderr;
     assert!(findings.contains("task bomb.1.") && !findings.contains("shop_"), "{findings}");
-    assert_eq!(findings.matches("was killed").count(), 2, "{findings}");
+    // `doctor` reports an eviction for only five minutes.
+    let tasks = lab.must("node ps --no-trunc n1");
+    assert_eq!(tasks.matches("evicted").count(), 2, "{tasks}");
 }

@@ -41,13 +41,15 @@ def source(request, context):
     count, end = json.loads(request)
     ended = threading.Event()
     context.add_callback(ended.set)
+    if end == "hang":
+        # gRPC does not resume the generator if the cancellation arrives first.
+        context.add_callback(Path("/shared/cancelled").touch)
     yield from (b"%d" % number for number in range(count))
     context.set_trailing_metadata(TRAILERS)
     if end == "fail":
         context.abort(grpc.StatusCode.FAILED_PRECONDITION, "100% naïve")
     if end == "hang":
         ended.wait()
-        Path("/shared/cancelled").touch()
 
 
 def chat(requests, _context):
