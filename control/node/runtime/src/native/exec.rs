@@ -44,16 +44,14 @@ pub async fn start(exe: &Path, dir: &TaskDir, command: &ExecCommand) -> Result<E
     let shim = spawn::exec_command(exe, "exec", dir, command).map_err(RuntimeError::io("run", exe))?;
     let started = match command.terminal {
         Some(_) => with_terminal(shim).await,
-        None => with_pipes(shim, command.input),
+        None => with_pipes(shim, if command.input { Stdio::piped() } else { Stdio::null() }),
     };
     started.map_err(RuntimeError::io("run", exe))
 }
 
-/// Spawns the command `shim`, with its stdout and stderr connected to pipes. If `input` is `true`, stdin is a pipe too.
-pub fn with_pipes(mut shim: Command, input: bool) -> io::Result<ExecSession> {
-    shim.stdin(if input { Stdio::piped() } else { Stdio::null() })
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
+/// Spawns the command `shim`, with its stdout and stderr connected to pipes.
+pub fn with_pipes(mut shim: Command, stdin: Stdio) -> io::Result<ExecSession> {
+    shim.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = shim.spawn()?;
     let input = child.stdin.take().map(|input| Box::pin(input) as Pin<Box<dyn AsyncWrite + Send>>);
     let out = child.stdout.take().map(|from| output_chunks(from, OutputStream::Stdout).boxed());
@@ -144,7 +142,7 @@ mod tests {
         // Run a shell that exits immediately but leaves a `cat` in the background. The `cat` keeps stdout open until
         // stdin is closed.
         command.args(["-c", "exec 3<&0; cat <&3 & echo said; exit 3"]);
-        let session = with_pipes(command, true).expect("started");
+        let session = with_pipes(command, Stdio::piped()).expect("started");
         let written = session.output.map(|piece| piece.expect("output").1).collect::<Vec<_>>();
         let written =
             tokio::time::timeout(10 * LINGER, written).await.expect("the output ends after the linger time");

@@ -1,10 +1,13 @@
 //! Runs the health check of a task in the native (non-Docker) runtime. The check is a command in the task's container
 //! or an HTTP request in its network namespace.
 
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
+use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 use tokio::time::timeout;
 
 use super::{exec, spawn};
@@ -18,6 +21,9 @@ use crate::native::task_dir::{TaskDir, TaskRecord};
 const OUTPUT_MAX: usize = 4096;
 
 /// Runs one health check on the running task in `dir`. Fails if the node cannot run the check.
+///
+/// A command runs for up to `limit` even if the future is dropped or the daemon exits. Killing a shell would pass its
+/// killed children to the task's main process, and PostgreSQL treats such a child as a crashed session.
 pub async fn probe(
     exe: &Path,
     dir: &TaskDir,
@@ -29,16 +35,22 @@ pub async fn probe(
         return http::probe(&record.prepared.netns, *port, path, limit).await;
     }
     let command = ExecCommand { argv: probe.command().unwrap_or_default(), ..ExecCommand::default() };
-    // Run the health check command through a shim process. The shim kills the command when the shim's stdin is closed.
-    // Stdin is closed when the health check times out or the daemon exits.
-    let session =
-        spawn::exec_command(exe, "probe", dir, &command).and_then(|shim| exec::with_pipes(shim, true));
-    let session = session.map_err(RuntimeError::io("run a health check for task", dir.path()))?;
-    let Ok(result) = timeout(limit, collect(session)).await else {
-        return Ok(ProbeOutcome::timed_out(limit));
-    };
-    let (code, output) = result?;
-    outcome_of(probe, code, output)
+    let begun = Instant::now();
+    let session = spawn::exec_command(exe, "probe", dir, &command)
+        .and_then(|shim| exec::with_pipes(shim, timer(limit)?.into()))
+        .map_err(RuntimeError::io("run a health check for task", dir.path()))?;
+    match timeout(limit, collect(session)).await.ok().transpose()? {
+        Some((code, output)) if code == 0 || begun.elapsed() < limit => outcome_of(probe, code, output),
+        _ => Ok(ProbeOutcome::timed_out(limit)),
+    }
+}
+
+/// Returns a file that becomes readable after `limit`.
+fn timer(limit: Duration) -> io::Result<OwnedFd> {
+    let timer = TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_CLOEXEC)?;
+    // A time of zero would disarm the timer.
+    timer.set(Expiration::OneShot(limit.max(Duration::from_nanos(1)).into()), TimerSetTimeFlags::empty())?;
+    timer.as_fd().try_clone_to_owned()
 }
 
 /// Waits for a command to exit, and returns its exit status and the first [`OUTPUT_MAX`] bytes of its output.

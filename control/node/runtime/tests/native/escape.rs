@@ -131,7 +131,7 @@ fn task_with_ptrace_capability_cannot_read_host_files_by_racing_exec() {
 }
 
 #[test]
-fn cancelled_health_check_shim_exits_despite_ptrace() {
+fn timed_out_health_check_shim_exits_despite_ptrace() {
     on_node(async |node| {
         build_image(node, "race").await;
         let (runtime, mut launch) = (node.open().await, launch(62));
@@ -140,9 +140,8 @@ fn cancelled_health_check_shim_exits_despite_ptrace() {
         runtime.start(&launch.id).await.expect("start");
         let log = runtime.logs(&launch.id, LogQuery { follow: true, ..LogQuery::default() }).await;
         let (mut log, check) = (log.expect("log"), Probe::Exec(vec!["/race".to_owned()]));
-        // Dropping the `probe` future cancels the health check, as a timeout would.
         tokio::select! {
-            outcome = runtime.probe(&launch.id, &check, TEST_TIMEOUT) => panic!("{outcome:?}"),
+            outcome = runtime.probe(&launch.id, &check, TEST_TIMEOUT / 2) => panic!("{outcome:?}"),
             _traced = log.next() => {}
         }
         let shims = format!("{}/{}/shim/cgroup.procs", node.config.cgroup_prefix, launch.id);

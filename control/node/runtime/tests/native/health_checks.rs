@@ -125,7 +125,7 @@ fn health_check_command_leaves_no_processes_behind() {
 
 /// The OCI runtime in this test starts the command and then hangs, so the shim never learns the command's PID.
 #[test]
-fn health_check_cancelled_during_its_start_leaves_no_processes_behind() {
+fn abandoned_health_check_runs_until_its_timeout_and_leaves_no_processes() {
     on_node(async |node| {
         let (oci_runtime, runc) =
             (node.dir.join("slow-runc"), find_runtime(Path::new("runc")).expect("runc"));
@@ -139,12 +139,13 @@ fn health_check_cancelled_during_its_start_leaves_no_processes_behind() {
         let (runtime, launch) = (NativeRuntime::open(config).await.expect("open"), launch_with_check(46));
         running(node, &runtime, &launch).await;
         let endless = command(&["/proc/1/exe", "parent"]);
-        // Dropping the `probe` future cancels the health check, as a timeout would.
+        let begun = std::time::Instant::now();
         tokio::select! {
-            outcome = runtime.probe(&launch.id, &endless, TEST_TIMEOUT) => panic!("{outcome:?}"),
+            outcome = runtime.probe(&launch.id, &endless, TEST_TIMEOUT / 2) => panic!("{outcome:?}"),
             () = wait_for_processes(&runtime, &launch, 3) => {}
         }
         wait_for_processes(&runtime, &launch, 1).await;
+        assert!(begun.elapsed() >= TEST_TIMEOUT / 2, "the check was killed before its timeout");
     });
 }
 

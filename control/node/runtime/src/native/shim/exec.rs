@@ -42,8 +42,8 @@ const KILL_SCANS_MAX: usize = 100;
 /// Runs a command inside a task. `dir` is the task's state directory. The command is read from the environment variable
 /// [`EXEC_OPTIONS`].
 ///
-/// If `is_probe` is set, the command is a health check, which is killed when the shim's standard input closes. When a
-/// health check ends, the other processes in its session are killed.
+/// If `is_probe` is set, the command is a health check, which is killed when the shim's standard input, a timer,
+/// becomes readable. When a health check ends, the other processes in its session are killed.
 pub fn exec(dir: &TaskDir, is_probe: bool) -> ExitCode {
     let error = match run(dir, is_probe) {
         Ok(code) => return ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)),
