@@ -146,6 +146,15 @@ impl Soak<'_> {
         assert_eq!(running, [1, 2, 3], "meshd has exited");
     }
 
+    /// Ends the connections that the kernel has balanced while a proxy was down (guarantee RQ5). The next change would
+    /// cut them at the drain limit, because the stack has no shutdown handling.
+    fn reopen_connections(&self) {
+        self.orders
+            .shop
+            .run("echo shop_app shop_web | timeout 180 xargs -n1 -P2 meshctl service update -q --force");
+        self.orders.wait_recovered();
+    }
+
     fn assert_no_failures(&self) {
         let failed = self.orders.take_failures();
         assert!(failed.is_empty(), "{} orders failed, first {}", failed.len(), failed[0]);
@@ -159,6 +168,9 @@ impl Soak<'_> {
         });
         self.step(&format!("round {round}: {fault}"), |it| it.inject(fault));
         self.step(&format!("round {round}: recover from {fault}"), Self::recover);
+        if fault.contains(PROXY) {
+            self.step(&format!("round {round}: reopen connections"), Self::reopen_connections);
+        }
         println!("{} orders failed", self.orders.take_failures().len());
         if round % 5 == 4 {
             self.step(&format!("round {round}: check"), |it| {
