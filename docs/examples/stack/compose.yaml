@@ -97,7 +97,8 @@ services:
     healthcheck:
       test: pg_isready -h 127.0.0.1
       interval: 2s
-      start_period: 1m
+      # A database that is replaced during its first start stays half initialised.
+      start_period: 5m
     deploy:
       # The volume exists on only one node, so the task must run there.
       placement:
