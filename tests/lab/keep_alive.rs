@@ -53,7 +53,8 @@ fn connection(
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.set_nodelay(true)?;
     while !stop.load(Ordering::Relaxed) {
-        write!(stream, "GET / HTTP/1.1\r\nHost: {to}\r\n\r\n")?;
+        // `write!` would send several segments. After the server's FIN, the second one would fail with EPIPE.
+        stream.write_all(format!("GET / HTTP/1.1\r\nHost: {to}\r\n\r\n").as_bytes())?;
         let last = match receive(&mut stream)? {
             Received::Response(reply, last) => {
                 seen.answers += 1;
