@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::Ipv4Addr;
-use std::os::fd::{FromRawFd as _, OwnedFd, RawFd};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
@@ -20,9 +19,8 @@ use mesh_abi::policy::{
     CounterKey, DENIED, KEY_DATA_LEN, PEER_BITS, PeerKey, ResolvedKey, ResolvedNames, RuleEntry, RuleKey,
     Scope, peer_key,
 };
-use nix::errno::Errno;
-use nix::{NixPath as _, libc};
 
+use crate::bpf::{ReadSections, open_read_only};
 use crate::destinations::usable_records;
 use crate::index::Upstreams;
 
@@ -56,6 +54,7 @@ struct Maps {
     rules: LpmTrie<MapData, [u8; KEY_DATA_LEN], RuleEntry>,
     counters: BpfHashMap<MapData, CounterKey, u64>,
     resolved: BpfHashMap<MapData, ResolvedKey, ResolvedNames>,
+    readers: ReadSections,
     /// The eviction order of the addresses in the `resolved` map, for each policy ID.
     recency: HashMap<u64, Recency>,
 }
@@ -95,29 +94,6 @@ fn resolved_key(policy: u64, address: Ipv4Addr) -> ResolvedKey {
     ResolvedKey { policy, address: address.into(), reserved: 0 }
 }
 
-/// Opens a pinned map without write access, which aya cannot do.
-#[expect(unsafe_code, reason = "calls bpf(2)")]
-pub fn open_read_only(path: &Path) -> io::Result<OwnedFd> {
-    const BPF_OBJ_GET: libc::c_long = 7;
-    const BPF_F_RDONLY: u32 = 1 << 3;
-    #[repr(C)]
-    struct Attributes {
-        pathname: u64,
-        bpf_fd: u32,
-        file_flags: u32,
-    }
-    let fd = path.with_nix_path(|path| {
-        let attributes = Attributes { pathname: path.as_ptr() as u64, bpf_fd: 0, file_flags: BPF_F_RDONLY };
-        // SAFETY: `attributes` has the layout of `bpf_attr` for this command. It and `path` outlive the call.
-        Errno::result(unsafe {
-            libc::syscall(libc::SYS_bpf, BPF_OBJ_GET, &raw const attributes, size_of::<Attributes>())
-        })
-    })??;
-    let fd = RawFd::try_from(fd).map_err(io::Error::other)?;
-    // SAFETY: the call returned a new descriptor that nothing else owns.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
-}
-
 impl Maps {
     fn open(directory: &Path) -> Result<Self, MapError> {
         let open = |name| Map::from_map_data(MapData::from_pin(directory.join(name))?);
@@ -127,10 +103,9 @@ impl Maps {
             recency.entry(key.policy).or_default().touch(key.address.into());
         }
         // A compromised server must not be able to change the rules.
-        let rules = MapData::from_fd(open_read_only(&directory.join(map::POLICY_RULES))?)?;
-        let (rules, counters) =
-            (Map::from_map_data(rules)?.try_into()?, open(map::POLICY_COUNTERS)?.try_into()?);
-        Ok(Self { rules, counters, resolved, recency })
+        let rules = open_read_only(&directory.join(map::POLICY_RULES))?.try_into()?;
+        let counters = open(map::POLICY_COUNTERS)?.try_into()?;
+        Ok(Self { rules, counters, resolved, readers: ReadSections::open(directory)?, recency })
     }
 }
 
@@ -200,7 +175,7 @@ impl EgressPolicy {
             return Ok(());
         }
         let name = name_key(name);
-        self.with_maps(|Maps { resolved, recency, .. }| {
+        self.with_maps(|Maps { resolved, readers, recency, .. }| {
             for record in usable_records(answer) {
                 let RData::A(address) = &record.data else { continue };
                 if let Some(evicted) = recency.entry(policy).or_default().touch(address.0) {
@@ -213,6 +188,7 @@ impl EgressPolicy {
                     let replaced = names.iter().position(|known| *known == name).unwrap_or(names.len() - 1);
                     names[..=replaced].rotate_right(1);
                     names[0] = name;
+                    readers.wait()?;
                     if resolved.insert(key, ResolvedNames { names }, 0).is_err() {
                         // Assume that the map is full. Evict the oldest address of the service with the most addresses,
                         // and retry.
@@ -220,6 +196,7 @@ impl EgressPolicy {
                         if let Some((owner, Some(evicted))) = largest.map(|(id, all)| (*id, all.evict())) {
                             let _ = resolved.remove(&resolved_key(owner, evicted));
                         }
+                        readers.wait()?;
                         resolved.insert(key, ResolvedNames { names }, 0)?;
                     }
                 }

@@ -9,6 +9,7 @@
 //! same table into entries for their maps.
 
 mod answer;
+mod bpf;
 pub mod client;
 #[cfg(test)]
 mod conformance;

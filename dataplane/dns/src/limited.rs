@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use aya::maps::{HashMap as BpfHashMap, Map, MapData, MapError};
+use aya::maps::{HashMap as BpfHashMap, MapData, MapError};
 use mesh_abi::conntrack::SECOND;
 use mesh_abi::dns::DnsBudget;
 use mesh_abi::{Be32, map};
@@ -15,7 +15,7 @@ use mesh_process::clock::monotonic_now;
 use mesh_process::limits::{ReachedLimit, Resource};
 use minicbor::{Decode, Encode};
 
-use crate::egress_policy::open_read_only;
+use crate::bpf::open_read_only;
 use crate::table::{Client, NODE};
 
 const DNS: Resource = Resource {
@@ -67,8 +67,8 @@ pub(crate) struct Rejections {
 impl Rejections {
     /// Opens the map of budgets that is pinned in `directory`. Fails without privileges.
     pub fn open(directory: &Path) -> Result<Self, MapError> {
-        let budgets = MapData::from_fd(open_read_only(&directory.join(map::DNS_BUDGETS))?)?;
-        Ok(Self { by_ebpf: Some(Map::from_map_data(budgets)?.try_into()?), by_server: Mutex::default() })
+        let budgets = open_read_only(&directory.join(map::DNS_BUDGETS))?;
+        Ok(Self { by_ebpf: Some(budgets.try_into()?), by_server: Mutex::default() })
     }
 
     /// Records that the server has rejected a query or a connection of `client`.

@@ -284,14 +284,13 @@ fn egress_verdict(
         return rule;
     }
     let destination = ResolvedKey { policy, address, reserved: 0 };
-    let Some(resolved) = RESOLVED_ADDRESSES.lookup(&destination) else { return verdict };
+    let Some(resolved) = RESOLVED_ADDRESSES.lookup(destination) else { return verdict };
     store!(key, scope = Scope::Domains as u32);
     for name in &resolved.names {
         set_name(key, name);
         let by_name = evaluate_rules(key, port.into(), protocol.into());
         if by_name >= SAME_SERVICE {
-            // If the DNS server has just evicted the address, the entry may already hold another address's names.
-            return if RESOLVED_ADDRESSES.get_ptr(&destination).is_some() { by_name } else { verdict };
+            return by_name;
         }
     }
     verdict
