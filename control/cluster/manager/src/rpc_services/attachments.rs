@@ -133,7 +133,7 @@ fn task_outcome(task: &Task) -> Option<Result<String, Status>> {
     let err = &task.status.err;
     match task.status.state {
         TaskState::Running => Some(Ok(task.id.to_string())),
-        state if state.is_final() || !err.is_empty() => Some(Err(Status::failed_precondition(err))),
+        state if state.is_final() || task.status.has_error() => Some(Err(Status::failed_precondition(err))),
         _ => None,
     }
 }

@@ -12,7 +12,6 @@ use mesh_image::InUse;
 
 use super::NativeConfig;
 use super::cgroup::Cgroups;
-use super::clock::now;
 use super::image::ImageStore;
 use super::log_store::{LogStore, part_bytes};
 use super::mounts::{self, TaskMount, TaskSource};
@@ -123,7 +122,7 @@ impl Provisioner {
         let image = self.images.resolve(&launch.image)?;
         let dir = self.task_dir(launch.id);
         let health = HealthCheck::resolve(&launch.health, &image.health_config(launch));
-        let lasting = launch.with_lasting_volumes(&image.config.volumes, now());
+        let lasting = launch.with_lasting_volumes(&image.config.volumes, clock::now());
         let (launch, netns) = (lasting.as_ref().unwrap_or(launch), self.netns.join(&name));
         let overlay = self.overlays.join(&name);
         create_private_dir(dir.path())?;
