@@ -11,6 +11,7 @@ use std::time::Duration;
 use aya::programs::ProgramFd;
 use mesh_abi::Be32;
 use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
+use mesh_abi::proxy::PROXY_ENDPOINT;
 use mesh_policy::Label;
 use mesh_process::essential;
 use tokio::sync::{Mutex, broadcast, watch};
@@ -21,12 +22,12 @@ use crate::bpf::pins::{FlowCapacity, Pins};
 use crate::bpf::takeover::take_over;
 use crate::bpf::xdp::{XdpMode, XdpStatus};
 use crate::counters::{Counters, read_counters};
-use crate::desired::{DesiredState, EndpointId, Location};
+use crate::desired::{DesiredState, EndpointId, Location, Protocol};
 use crate::devices::{dns_netns, gateway_netns, proxy_netns};
 use crate::early_fragments::Reorderer;
 use crate::edges::{self, EdgeReader, Workloads};
 use crate::error::{ApplyErrors, DataplaneError};
-use crate::flow::{self, Collector, FlowRecord, LiveFlow};
+use crate::flow::{self, Collector, FlowRecord, FlowState, LiveFlow};
 use crate::host::{self, HostError};
 use crate::map_usage::{MapUsage, map_bytes};
 use crate::netlink::NetEvents;
@@ -293,6 +294,23 @@ impl Dataplane {
     ) -> Result<Vec<LiveFlow>, DataplaneError> {
         let applied = self.applied.borrow().clone();
         Ok(flow::live_flows(&self.pins, &applied, crate::clock::monotonic_now(), limit, wanted)?)
+    }
+
+    /// Returns up to `limit` established connections from local tasks to proxied ports that bypass the request proxy.
+    /// Blocks like [`Dataplane::flows_where`], unless the node has no proxied port.
+    pub fn unproxied_flows(&self, limit: usize) -> Result<Vec<LiveFlow>, DataplaneError> {
+        let ports = self.proxy_aliases.borrow().frontends.clone();
+        if ports.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.flows_where(limit, |LiveFlow { path, state, .. }| {
+            (path.protocol, *state) == (Protocol::Tcp, FlowState::Established)
+                && path.endpoint != PROXY_ENDPOINT
+                && path.caller_task.is_some()
+                && path
+                    .network
+                    .is_some_and(|vni| ports.contains_key(&(vni, *path.frontend.ip(), path.frontend.port())))
+        })
     }
 
     /// Opens a reader for the service map's traffic counters. Returns `None` if [`Config::traffic_metrics`] is

@@ -40,6 +40,10 @@ fn reached(stream: &mut TcpStream) -> BTreeSet<String> {
     responders(100, || whoami_on(stream))
 }
 
+fn reports_bypass(lab: &Lab) -> bool {
+    lab.ctl(&["doctor"]).stderr.contains("has connections to web that are not balanced by request")
+}
+
 #[test]
 fn label_spreads_requests_of_one_connection() {
     let (lab, caller, web) = caller_and_web("requests");
@@ -62,6 +66,7 @@ fn label_spreads_requests_of_one_connection() {
     };
     assert_spreads(&mut newer);
     assert_eq!(reached(&mut older), pinned);
+    assert!(reports_bypass(&lab));
 
     let stop = AtomicBool::new(false);
     let load = thread::scope(|scope| {
@@ -114,10 +119,16 @@ fn kernel_balances_while_proxy_is_dead_and_doctor_reports_it() {
     let second = serving();
     lab.fault(&["stop", "n2"]);
     end(second, Signal::SIGKILL);
-    assert_eq!(reached(&mut connect()).len(), 1);
+    let mut bypassing = connect();
+    assert_eq!(reached(&mut bypassing).len(), 1);
     assert_eq!(responders(30, || whoami_on(&mut connect())).len(), 2);
     lab.fault(&["start", "n2"]);
     serving();
+    let mut proxied = connect();
+    assert_eq!(reached(&mut proxied).len(), 2);
+    lab.wait("doctor to name the caller", || reports_bypass(&lab).then_some(()));
+    drop(bypassing);
+    lab.wait("the advice to end with the connection", || (!reports_bypass(&lab)).then_some(()));
 }
 
 #[test]

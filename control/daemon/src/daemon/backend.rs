@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use futures_util::stream::BoxStream;
 use mesh_agent::image_gc::FetchedImages;
 use mesh_agent::node_description::hostname;
+use mesh_agent::request_proxy::bypass_advice;
 use mesh_api::engine::system::MapUsage;
 use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, PeerPath, Vip};
 use mesh_api_server::backend::{
@@ -232,7 +233,11 @@ impl ObserveBackend for Daemon {
         let stage = encryption_stage(self);
         let vxlan = if stage.encrypts() { None } else { dataplane.check_paths().await };
         let member = self.member()?;
-        let (dns_limited, proxy) = tokio::join!(self.dns_limited_tasks(), member.request_proxy().diagnose());
+        let (dns_limited, proxy, bypasses) = tokio::join!(
+            self.dns_limited_tasks(),
+            member.request_proxy().diagnose(),
+            bypass_advice(dataplane)
+        );
         let encryption = member.encryption();
         let mut report = diagnostics::report(hostname(), stage, vxlan, &encryption.sessions().await);
         report
@@ -242,7 +247,7 @@ impl ObserveBackend for Daemon {
         let labels = self.inner.config.describer.engine_labels();
         report.problems.extend(labels.parsed().gateway.iter().flat_map(GatewayStatus::findings));
         match proxy {
-            Ok(advice) => report.advice.extend(advice),
+            Ok(advice) => report.advice.extend(advice.into_iter().chain(bypasses)),
             Err(problem) => report.problems.push(problem),
         }
         let backup_failure = member.backup_failure.borrow().clone();

@@ -2,6 +2,7 @@
 
 pub mod desired;
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use mesh_dataplane::{Dataplane, DataplaneError, ProxyAliases};
 use mesh_helper::client::Supervisor;
 use mesh_proxy::request_proxy::client::{Launch, connections};
 use tokio::sync::{Mutex, watch};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::desired::AliasedTable;
@@ -29,10 +31,27 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which `meshctl doctor` mentions a past failure.
 const RECENT: Duration = Duration::from_hours(1);
+/// Maximum number of connections from which [`bypass_advice`] takes names.
+const BYPASSES_MAX: usize = 10_000;
 
 /// Returns the path of the proxy's control socket.
 pub fn socket(run_dir: &Path) -> PathBuf {
     run_dir.join("request-proxy.sock")
+}
+
+/// Returns advice for each pair of caller and service with open connections that bypass the proxy.
+pub async fn bypass_advice(dataplane: Arc<Dataplane>) -> BTreeSet<String> {
+    let Ok(Ok(flows)) = spawn_blocking(move || dataplane.unproxied_flows(BYPASSES_MAX)).await else {
+        return ["cannot check whether connections bypass the request proxy".to_owned()].into();
+    };
+    let advice = flows.into_iter().filter_map(|flow| {
+        let (caller, service) = (flow.path.caller.or(flow.path.caller_task)?, flow.path.service?);
+        Some(format!(
+            "{caller} has connections to {service} that are not balanced by request, because they were opened \
+             without the request proxy: restart {caller} if it never reconnects"
+        ))
+    });
+    advice.collect()
 }
 
 /// A handle to the node's request proxy.
@@ -192,8 +211,7 @@ impl RequestProxy {
                 Err("the request proxy does not respond; meshd replaces it after 5 seconds".to_owned())
             }
             (Some(true), Some((time, reason))) if time.elapsed() < RECENT => Ok(Some(format!(
-                "the request proxy was replaced {} seconds ago after a failure ({reason}); connections that were \
-                 opened without it are not balanced by request until they are reopened",
+                "the request proxy was replaced {} seconds ago after a failure ({reason})",
                 time.elapsed().as_secs()
             ))),
             _ => Ok(None),
