@@ -12,9 +12,10 @@ use crate::support::*;
 const DATAGRAMS: u32 = 50_000;
 /// Number of datagrams to send before waiting for the server. One batch fits into the server's receive buffer.
 const BATCH: u32 = 500;
-/// Maximum growth of the server's resident memory, in KiB. The baseline is measured halfway through the first round of
-/// fuzzing, when the server's cache is already full.
+/// Maximum growth of the server's resident memory, in KiB, after the baseline has been measured.
 const GROWTH: u64 = 4 << 10;
+/// Number of rounds in which the server's caches fill. Each of them measures a new baseline halfway through.
+const WARM_UP_ROUNDS: u64 = 3;
 
 /// A deterministic pseudorandom number generator (`SplitMix64`).
 struct SplitMix64(u64);
@@ -111,10 +112,12 @@ async fn server_survives_malformed_query_flood_with_bounded_memory() {
     let (server, pid) = (fixture.launch.location.listen, control.helper.pid());
     let until =
         Instant::now() + Duration::from_mins(if std::env::var_os("MESH_LONG").is_some() { 10 } else { 0 });
-    let mut first = None;
+    let mut first = 0;
     for round in (1..).take_while(|round| *round == 1 || Instant::now() < until) {
         let (early, last) = tokio::task::spawn_blocking(move || send_all(server, pid, round)).await.unwrap();
-        let first = *first.get_or_insert(early);
+        if round <= WARM_UP_ROUNDS {
+            first = early;
+        }
         println!("round {round}: {first} KiB, then {last}");
         assert!(last < first + GROWTH);
         let stats = control.stats().await.unwrap();
