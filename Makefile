@@ -26,6 +26,9 @@ TEST := cargo nextest run $(WORKSPACE) --no-fail-fast
 # Prefix that makes Cargo run the test programs as root.
 AS_ROOT := $(if $(SUDO),$(RUNNER)='$(SUDO)')
 
+# Runs ignored tests one at a time. The example stack needs a core, and a flood needs another to exceed a rate limit.
+SERIALLY := --ignored --nocapture --test-threads 1
+
 # The test programs that need no root, except for the tests in modules named `needs_root`.
 UNPRIVILEGED_TESTS := --lib --bins \
     $(addprefix --test ,captured copies daemon gateway orchestration server sim structure transport whoami)
@@ -146,14 +149,14 @@ test-traffic: export MESH_LAB_TMPFS ?= true
 test-traffic: root ## test canaries behind nginx, Caddy and Traefik, and update and break the example stack under load
 	@.ci/setup clients
 	@cargo build $(WORKSPACE) --bins --test lab
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture canary_matrix:: stack_traffic:: _budgets::
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- $(SERIALLY) canary_matrix:: stack_traffic:: _budgets::
 
 .PHONY: test-encryption
 test-encryption: export MESH_LAB_TMPFS ?= true
 test-encryption: root ## capture an encrypted cluster's traffic, and switch, upgrade and stop its managers under load
 	@.ci/setup tests
 	@cargo build $(WORKSPACE) --bins --test lab
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture cluster_encryption:: upgrade::encryption_
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- $(SERIALLY) cluster_encryption:: upgrade::encryption_
 	@MESH_LAB_ENCRYPTION=on $(AS_ROOT) $(TEST) --test lab -- failover:: ingress:: lost_nodes:: policy_bypass:: vip:: weights::
 
 .PHONY: test-gateway
@@ -161,14 +164,14 @@ test-gateway: export MESH_LAB_TMPFS ?= true
 test-gateway: root ## test the gateway with pebble, Chromium, testssl.sh, Caddy and HAProxy, and under updates and floods
 	@.ci/setup gateway
 	@cargo build $(WORKSPACE) --bins --test lab --test gateway
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test gateway --test lab -- --ignored --nocapture gateway_
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test gateway --test lab -- $(SERIALLY) gateway_
 
 .PHONY: test-requests
 test-requests: export MESH_LAB_TMPFS ?= true
 test-requests: root ## test the request proxy with the Python and Node.js gRPC libraries, and under updates and kills
 	@.ci/setup requests
 	@cargo build $(WORKSPACE) --bins --test lab
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture grpc:: requests::
+	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- $(SERIALLY) grpc:: requests::
 
 .PHONY: test-soak
 test-soak: export MESH_LAB_TMPFS ?= true

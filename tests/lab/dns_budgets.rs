@@ -13,6 +13,7 @@ use mesh_lab::layout::Machine;
 use crate::dns_client::{SERVER, addresses, encode, query};
 use crate::failover::StopOnDrop;
 use crate::harness::{Lab, node_name};
+use crate::helpers::pid;
 use crate::policy::inside;
 use crate::resolvers::parse_question;
 use crate::stack::{RECIPES, Shop};
@@ -136,6 +137,9 @@ fn example_stack_loses_no_dns_answer_during_flood() {
         });
     };
     wait_for_answer(&neighbour.id);
+    // An unoptimised server needs more than its fair share of a busy machine to exceed `UPSTREAM_RATE`.
+    let server = format!("/proc/{}", pid(lab, neighbour.node, "dns").unwrap());
+    lab.shell(server, "renice -n -15 -p $(ls task); [ ! -e autogroup ] || echo -15 >autogroup").ok();
 
     let ask = |count: u32| {
         for number in 0..count {
@@ -149,10 +153,14 @@ fn example_stack_loses_no_dns_answer_during_flood() {
         during(
             |stop| inside(lab, &hasty, || send_names(SERVER, "missing", stop)),
             || {
-                lab.wait("the upstream resolver to be overloaded and to recover", || {
+                lab.wait("the upstream resolver to be overloaded", || {
+                    ask(10);
+                    (upstream.over_rate.load(Relaxed) > 0).then_some(())
+                });
+                lab.wait("the upstream resolver to recover", || {
                     let before = upstream.over_rate.load(Relaxed);
                     ask(100);
-                    (before > 0 && upstream.over_rate.load(Relaxed) == before).then_some(())
+                    (upstream.over_rate.load(Relaxed) == before).then_some(())
                 });
             },
         );

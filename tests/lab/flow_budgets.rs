@@ -48,9 +48,10 @@ const FLOODS: [(Sender, &str, Round); 7] = [
     (Sender::Client(61), "has so many handshakes", |from, _, ports| segments(from, SINK, ports, SYN)),
     (Sender::Client(62), "has so many handshakes", |from, _, ports| datagrams(from, on(1, SINK + 1), ports)),
     (Sender::Client(63), "sends segments of more unknown", |from, _, ports| {
-        (0..2).for_each(|half| {
-            segments(from, PORT, ports.start + half * 30_000..ports.end + half * 30_000, ACK);
-        });
+        // One round must empty the client's bucket, which refills while `doctor` runs.
+        for offset in [0, 30_000].repeat(6) {
+            segments(from, PORT, ports.start + offset..ports.end + offset, ACK);
+        }
     }),
     (Sender::Client(64), "filled the connection table", fake_connections),
     (Sender::Task, "has so many handshakes", |from, vip, ports| {
