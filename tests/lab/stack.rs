@@ -85,6 +85,17 @@ fn handle_webhook(mut stream: TcpStream, notified: &Notified) {
     let _ = stream.write_all(b"HTTP/1.0 204 No Content\r\n\r\n");
 }
 
+impl Drop for Shop {
+    /// Prints the application's errors after a failure, because a client sees only status 502.
+    fn drop(&mut self) {
+        if thread::panicking() {
+            for service in ["shop_web", "shop_app", "shop_orders"] {
+                print!("{}", self.lab.ctl(&["service", "logs", "-t", "--tail", "20", service]).stderr);
+            }
+        }
+    }
+}
+
 impl Shop {
     /// Starts the webhook server in `lab`. Then runs `commands` to deploy the example stack, which is a web
     /// shop.

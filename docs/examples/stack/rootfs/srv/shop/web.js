@@ -15,7 +15,7 @@ const server = http.createServer((request, response) => {
     pipeline(reply, response, () => {});
   });
   call.on("error", (error) => {
-    console.error(`app: ${error}`);
+    console.error(`app: ${error}, on a ${call.reusedSocket ? "reused" : "new"} connection`);
     response.statusCode = 502;
     response.end();
   });
