@@ -47,13 +47,9 @@ impl ReadSections {
         Ok(Self { map, possible_cpus: aya::util::nr_cpus().map_err(|(_, error)| error)? })
     }
 
-    /// Waits until no program reads an entry that has been replaced or deleted. This takes at most the time of one
-    /// packet per CPU.
+    /// See [`map::wait_for_readers`].
     pub fn wait(&self) -> io::Result<()> {
-        for (cpu, counter) in self.counters()?.into_iter().enumerate() {
-            while counter % 2 == 1 && self.counters()?[cpu] == counter {}
-        }
-        Ok(())
+        map::wait_for_readers(|| self.counters())
     }
 
     fn counters(&self) -> io::Result<Vec<u64>> {

@@ -69,16 +69,9 @@ impl<K: Pod, V: Pod> Hash<K, V> {
         put_all(&self.map, self.name, entries)
     }
 
-    /// Waits until no program reads an entry that has been replaced or deleted ([`map::READ_SECTIONS`]). This takes at
-    /// most the time of one packet.
     fn wait_for_readers(&self) -> Result<(), BpfMapError> {
-        let read = || self.read_sections.get(&0, 0).map_err(BpfMapError::new("read", map::READ_SECTIONS));
-        let mut busy: Vec<_> = read()?.iter().copied().enumerate().filter(|(_, it)| it % 2 == 1).collect();
-        while !busy.is_empty() {
-            let counters = read()?;
-            busy.retain(|(cpu, counter)| counters.get(*cpu) == Some(counter));
-        }
-        Ok(())
+        map::wait_for_readers(|| self.read_sections.get(&0, 0).map(|counters| counters.to_vec()))
+            .map_err(BpfMapError::new("read", map::READ_SECTIONS))
     }
 
     /// Removes `key`, and returns whether it was present.

@@ -1,4 +1,4 @@
-//! Tells the daemon when a program may hold references into the hash maps. See [`mesh_abi::map::READ_SECTIONS`].
+//! Tells user space when a program may hold references into the hash maps. See [`mesh_abi::map::READ_SECTIONS`].
 
 use crate::maps::READ_SECTIONS;
 use crate::shared::atomic_fetch_add;
