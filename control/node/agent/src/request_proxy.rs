@@ -41,8 +41,13 @@ pub fn socket(run_dir: &Path) -> PathBuf {
 
 /// Returns advice for each pair of caller and service with open connections that bypass the proxy.
 pub async fn bypass_advice(dataplane: Arc<Dataplane>) -> BTreeSet<String> {
-    let Ok(Ok(flows)) = spawn_blocking(move || dataplane.unproxied_flows(BYPASSES_MAX)).await else {
-        return ["cannot check whether connections bypass the request proxy".to_owned()].into();
+    let unknown = |error: &dyn Display| {
+        [format!("cannot check whether connections bypass the request proxy: {error}")].into()
+    };
+    let flows = match spawn_blocking(move || dataplane.unproxied_flows(BYPASSES_MAX)).await {
+        Ok(Ok(flows)) => flows,
+        Ok(Err(error)) => return unknown(&error),
+        Err(error) => return unknown(&error),
     };
     let advice = flows.into_iter().filter_map(|flow| {
         let (caller, service) = (flow.path.caller.or(flow.path.caller_task)?, flow.path.service?);
