@@ -1,9 +1,10 @@
 //! The harness of the lab tests. [`Lab`] starts a cluster with `meshctl lab up`, gives access to its API and
-//! namespaces, and removes it when the test ends or panics.
+//! namespaces, and removes it when the test ends, panics or is killed.
 
 use std::cell::RefCell;
 use std::io::Write;
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -60,7 +61,29 @@ pub struct Lab {
     layout: Layout,
     /// The Docker Engine started by `start_default_engine`, if any.
     engine: Mutex<Option<Child>>,
+    _reaper: Reaper,
     _turn: MutexGuard<'static, ()>,
+}
+
+/// A process that removes a lab if the test dies without dropping it, as after a timeout or Ctrl-C.
+struct Reaper(Child);
+
+impl Reaper {
+    fn start(name: &LabName) -> Self {
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-c", &format!("read -r _; exec \"$0\" lab --name {name} down")])
+            .arg(bin().join("meshctl"));
+        // The pipe closes when the test dies. Signals to the test's process group must not reach the shell.
+        shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
+        Self(shell.spawn().unwrap())
+    }
+}
+
+impl Drop for Reaper {
+    fn drop(&mut self) {
+        let _ = (self.0.kill(), self.0.wait());
+    }
 }
 
 /// The exit code and output of a command. The code is -1 if a signal killed the command.
@@ -204,7 +227,7 @@ impl Lab {
         );
         let turn = lock_labs();
         let name: LabName = format!("{name}-{}", std::process::id()).parse().unwrap();
-        Self { layout: Layout { name }, engine: Mutex::default(), _turn: turn }
+        Self { _reaper: Reaper::start(&name), layout: Layout { name }, engine: Mutex::default(), _turn: turn }
     }
 
     /// Runs a bash script in `dir`, and stops at the first command that fails. meshctl connects to node n1.
