@@ -137,9 +137,11 @@ fn example_stack_loses_no_dns_answer_during_flood() {
         });
     };
     wait_for_answer(&neighbour.id);
-    // An unoptimised server needs more than its fair share of a busy machine to exceed `UPSTREAM_RATE`.
     let server = format!("/proc/{}", pid(lab, neighbour.node, "dns").unwrap());
-    lab.shell(server, "renice -n -15 -p $(ls task); [ ! -e autogroup ] || echo -15 >autogroup").ok();
+    let set_nice = |nice: i8| {
+        let script = format!("renice -n {nice} -p $(ls task); [ ! -e autogroup ] || echo {nice} >autogroup");
+        lab.shell(&server, &script).ok();
+    };
 
     let ask = |count: u32| {
         for number in 0..count {
@@ -150,20 +152,19 @@ fn example_stack_loses_no_dns_answer_during_flood() {
     let cached = || inside(lab, &neighbour, || addresses("found.example.com"));
     let loads = shop.under_load(|| {
         during(|stop| inside(lab, &noisy, || flood(stop)), || ask(300));
+        // An unoptimised server needs more than its fair share of a busy machine to exceed `UPSTREAM_RATE`.
+        set_nice(-15);
         during(
             |stop| inside(lab, &hasty, || send_names(SERVER, "missing", stop)),
             || {
-                lab.wait("the upstream resolver to be overloaded", || {
-                    ask(10);
-                    (upstream.over_rate.load(Relaxed) > 0).then_some(())
-                });
-                lab.wait("the upstream resolver to recover", || {
+                lab.wait("the upstream resolver to be overloaded and to recover", || {
                     let before = upstream.over_rate.load(Relaxed);
                     ask(100);
-                    (upstream.over_rate.load(Relaxed) == before).then_some(())
+                    (before > 0 && upstream.over_rate.load(Relaxed) == before).then_some(())
                 });
             },
         );
+        set_nice(0);
         // Fill the cache, the addresses of `mesh.egress`, the external names of the service map and the query log.
         let before = cached();
         during(

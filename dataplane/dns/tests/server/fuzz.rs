@@ -16,6 +16,8 @@ const BATCH: u32 = 500;
 const GROWTH: u64 = 4 << 10;
 /// Number of rounds in which the server's caches fill. Each of them measures a new baseline halfway through.
 const WARM_UP_ROUNDS: u64 = 3;
+/// Size of the full cache of upstream answers, in KiB. It limits the growth across all rounds.
+const CACHE_SIZE: u64 = 8 << 10;
 
 /// A deterministic pseudorandom number generator (`SplitMix64`).
 struct SplitMix64(u64);
@@ -112,7 +114,7 @@ async fn server_survives_malformed_query_flood_with_bounded_memory() {
     let (server, pid) = (fixture.launch.location.listen, control.helper.pid());
     let until =
         Instant::now() + Duration::from_mins(if std::env::var_os("MESH_LONG").is_some() { 10 } else { 0 });
-    let mut first = 0;
+    let (mut initial, mut first) = (None, 0);
     for round in (1..).take_while(|round| *round == 1 || Instant::now() < until) {
         let (early, last) = tokio::task::spawn_blocking(move || send_all(server, pid, round)).await.unwrap();
         if round <= WARM_UP_ROUNDS {
@@ -120,6 +122,7 @@ async fn server_survives_malformed_query_flood_with_bounded_memory() {
         }
         println!("round {round}: {first} KiB, then {last}");
         assert!(last < first + GROWTH);
+        assert!(last < *initial.get_or_insert(early) + CACHE_SIZE);
         let stats = control.stats().await.unwrap();
         assert_eq!(
             stats.queries,
