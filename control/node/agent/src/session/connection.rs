@@ -285,7 +285,7 @@ impl<'a> Connection<'a> {
         to: &ManagerSender,
     ) -> Result<(), SessionError> {
         match heartbeat.wake(Instant::now(), &mut SystemEntropy) {
-            Some(HeartbeatAction::Send(_)) if !self.keeper.watchdog.allows_heartbeat() => {
+            Some(HeartbeatAction::Send(_)) if !self.keeper.watchdog.allows_heartbeat(Instant::now()) => {
                 Err(SessionError::AgentHangs)
             }
             Some(HeartbeatAction::Send(number)) => {
