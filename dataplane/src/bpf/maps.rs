@@ -70,7 +70,7 @@ impl<K: Pod, V: Pod> Hash<K, V> {
     }
 
     fn wait_for_readers(&self) -> Result<(), BpfMapError> {
-        map::wait_for_readers(|| self.read_sections.get(&0, 0).map(|counters| counters.to_vec()))
+        map::wait_for_readers(|| self.read_sections.get(&0, 0))
             .map_err(BpfMapError::new("read", map::READ_SECTIONS))
     }
 
