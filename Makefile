@@ -232,7 +232,9 @@ test-vm-netns: root ## run the namespace tests on Debian 13's kernel; TESTS='nam
 	@$(call test_in_vm,dataplane,namespaces) $(TESTS)
 
 # Builds the test program that the first argument names, and passes it to the suite of tests/vm that the second names.
-test_in_vm = tests=$$(cargo test $(WORKSPACE) --test $(1) --no-run --message-format json-render-diagnostics | \
+# The program is optimised, because QEMU emulates function calls slowly.
+test_in_vm = tests=$$(cargo test $(WORKSPACE) --test $(1) --no-run --message-format json-render-diagnostics \
+    --config profile.dev.package.mesh-tests.opt-level=2 | \
     sed -n 's|.*"executable":"\([^"]*/deps/$(1)-[^"]*\)".*|\1|p'); $(SUDO) tests/vm/run $(2) "$$tests"
 
 .PHONY: reference

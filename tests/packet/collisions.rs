@@ -258,8 +258,9 @@ fn no_packet_is_dropped_when_two_threads_establish_one_flow() {
     world.vip(&[BOB]);
     let clients: Vec<_> = (0..30_000).map(|flow| format!("10.0.1.10:{}", 2_000 + flow)).collect();
     // Two threads send the same packets. To provoke a race, the threads wait for each other before each packet. That
-    // wait is slow on a busy machine, so they stop waiting once `deadline` has passed.
-    let deadline = Instant::now() + Duration::from_secs(10);
+    // wait is slow on a busy machine, so they stop waiting once `deadline` has passed. One CPU cannot race.
+    let can_race = std::thread::available_parallelism().unwrap().get() > 1;
+    let deadline = Instant::now() + Duration::from_secs(if can_race { 10 } else { 0 });
     for clients in clients.chunks(3_000) {
         let opening =
             |from: &String| [(ANN_IF, syn(from, VIP_PORT)), (BOB_IF, tcp(BOB_PORT, from, SYN | ACK))];
