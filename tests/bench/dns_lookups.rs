@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use mesh_abi::dns::QUERY_INTERVAL;
@@ -12,6 +12,7 @@ use mesh_dataplane::desired::DNS_SERVER;
 use mesh_dns::client::DnsControl;
 use mesh_dns::kernel_names::KernelNames;
 use mesh_dns::table::{Client, NameKind, NameTarget, Table, Zone};
+use mesh_tests::KillOnDrop;
 use tokio::runtime::Runtime;
 
 use crate::BenchError;
@@ -114,14 +115,14 @@ impl Node {
     }
 
     /// Starts the DNS server and publishes a small DNS table to it. [`NAMES_FEW`] is the number of names in that table.
-    fn server(&self) -> Result<Server, BenchError> {
+    fn server(&self) -> Result<KillOnDrop, BenchError> {
         let node = &self.world.nodes[0];
         let control = node.run_dir.join("dns.sock");
         let mut command = Command::new(binary("meshd")?);
         command.args(["dns-server", "--listen", &format!("{DNS_SERVER}:53")]);
         command.arg("--netns").arg(node.dataplane().dns_netns());
         command.arg("--control").arg(&control).arg("--state").arg(node.run_dir.join("dns.table"));
-        let server = Server(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
+        let server = KillOnDrop(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
         publish_names(&control, dns_client(TASK))?;
         Ok(server)
     }
@@ -154,16 +155,6 @@ impl Node {
             let at = |percent: usize| times[times.len() * percent / 100].as_secs_f64() * 1e6;
             Ok([at(50), at(99)])
         })?
-    }
-}
-
-/// The DNS server process, which is killed on drop.
-struct Server(Child);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 

@@ -8,10 +8,11 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use mesh_dataplane::netns::Netns;
+use mesh_tests::KillOnDrop;
 use nix::sys::socket::{getsockopt, sockopt};
 use nix::time::clock_getcpuclockid;
 use nix::unistd::Pid;
@@ -53,23 +54,21 @@ const OTHERS: [(&str, &str, &str); 3] = [
 ];
 
 /// A child process, which is killed on drop.
-pub struct Process(Child);
+pub struct Process(KillOnDrop);
 
 impl Process {
     pub fn start(netns: &Netns, folder: &Path, line: &str) -> Result<Self, BenchError> {
         let mut command = command(line);
         command.current_dir(folder).env("HOME", folder).stdout(Stdio::null()).stderr(Stdio::null());
-        Ok(Self(netns.run(|| command.spawn())?.map_err(|error| format!("cannot run {line}: {error}"))?))
+        Ok(Self(
+            netns
+                .run(|| command.spawn().map(KillOnDrop))?
+                .map_err(|error| format!("cannot run {line}: {error}"))?,
+        ))
     }
 
     pub fn pid(&self) -> i32 {
         self.0.id().cast_signed()
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = (self.0.kill(), self.0.wait());
     }
 }
 

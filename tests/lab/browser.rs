@@ -1,23 +1,15 @@
 //! Drives headless Chromium on the lab's client machine, through chromedriver and the W3C `WebDriver` protocol.
 
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use mesh_tests::KillOnDrop;
 use serde_json::{Value, json};
 
 use crate::harness::Lab;
 
 const DRIVER: &str = "http://127.0.0.1:9515";
-
-/// A child process that is killed when the value is dropped.
-pub struct KillOnDrop(pub Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = (self.0.kill(), self.0.wait());
-    }
-}
 
 /// A browser with one window. Dropping the value closes the browser.
 pub struct Browser<'a> {

@@ -10,10 +10,11 @@ use std::sync::atomic::AtomicBool;
 use std::thread;
 use std::time::Duration;
 
+use mesh_tests::KillOnDrop;
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::browser::{Browser, KillOnDrop};
+use crate::browser::Browser;
 use crate::failover::StopOnDrop;
 use crate::harness::{Lab, bin};
 use crate::ingress::on;

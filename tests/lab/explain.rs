@@ -3,11 +3,12 @@
 
 use std::io::{BufRead, BufReader};
 use std::net::{Ipv4Addr, TcpListener};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use mesh_lab::layout::Machine;
+use mesh_tests::KillOnDrop;
 
 use crate::harness::{Lab, TIMEOUT, bin, is_in_docker, node_name};
 
@@ -18,7 +19,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// A `meshctl service create` process that is waiting for its service to converge.
 struct PendingCreate {
-    child: Child,
+    child: KillOnDrop,
     begun: Instant,
     lines: Receiver<String>,
     printed: Vec<String>,
@@ -43,7 +44,7 @@ impl PendingCreate {
             // dropped the receiver.
             errors.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
         });
-        Self { child, begun, lines, printed: Vec::new() }
+        Self { child: KillOnDrop(child), begun, lines, printed: Vec::new() }
     }
 
     /// Reads standard error until a line contains `text`, and returns the time since the command started. Panics after
@@ -69,14 +70,6 @@ impl PendingCreate {
     fn converges(mut self) {
         self.wait_for_line("verify: ", TIMEOUT);
         assert!(self.child.wait().unwrap().success(), "{:?}", self.printed);
-    }
-}
-
-impl Drop for PendingCreate {
-    fn drop(&mut self) {
-        // Ignore errors, because the process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

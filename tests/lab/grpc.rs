@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, absolute};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, iter, thread};
 
+use mesh_tests::KillOnDrop;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -64,6 +65,7 @@ impl Site {
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         Channel(
             inside(&self.lab, &self.caller, || command.arg(format!("{}:{port}", vip("web"))).spawn())
+                .map(KillOnDrop)
                 .unwrap(),
         )
     }
@@ -84,7 +86,7 @@ impl Site {
 }
 
 /// A client process with one gRPC channel.
-struct Channel(Child);
+struct Channel(KillOnDrop);
 
 impl Channel {
     fn run(&mut self, command: &Value) -> Value {
@@ -102,12 +104,6 @@ impl Channel {
     fn load_for(&mut self, time: Duration) -> usize {
         let begun = Instant::now();
         iter::from_fn(|| (begun.elapsed() < time).then(|| self.load(40).errors())).sum()
-    }
-}
-
-impl Drop for Channel {
-    fn drop(&mut self) {
-        let _ = (self.0.kill(), self.0.wait());
     }
 }
 

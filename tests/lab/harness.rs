@@ -16,6 +16,7 @@ use mesh_lab::namespaces::Namespaces;
 use mesh_lab::node_state::NodeState;
 use mesh_lab::site::SiteKind;
 use mesh_lab::state::LabState;
+use mesh_tests::KillOnDrop;
 pub use mesh_tests::count;
 use serde_json::Value;
 
@@ -61,29 +62,17 @@ pub struct Lab {
     layout: Layout,
     /// The Docker Engine started by `start_default_engine`, if any.
     engine: Mutex<Option<Child>>,
-    _reaper: Reaper,
+    _reaper: KillOnDrop,
     _turn: MutexGuard<'static, ()>,
 }
 
-/// A process that removes a lab if the test dies without dropping it, as after a timeout or Ctrl-C.
-struct Reaper(Child);
-
-impl Reaper {
-    fn start(name: &LabName) -> Self {
-        let mut shell = Command::new("sh");
-        shell
-            .args(["-c", &format!("read -r _; exec \"$0\" lab --name {name} down")])
-            .arg(bin().join("meshctl"));
-        // The pipe closes when the test dies. Signals to the test's process group must not reach the shell.
-        shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
-        Self(shell.spawn().unwrap())
-    }
-}
-
-impl Drop for Reaper {
-    fn drop(&mut self) {
-        let _ = (self.0.kill(), self.0.wait());
-    }
+/// Starts a process that removes a lab if the test dies without dropping it, as after a timeout or Ctrl-C.
+fn start_reaper(name: &LabName) -> KillOnDrop {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!("read -r _; exec \"$0\" lab --name {name} down")]).arg(bin().join("meshctl"));
+    // The pipe closes when the test dies. Signals to the test's process group must not reach the shell.
+    shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
+    KillOnDrop(shell.spawn().unwrap())
 }
 
 /// The exit code and output of a command. The code is -1 if a signal killed the command.
@@ -227,7 +216,7 @@ impl Lab {
         );
         let turn = lock_labs();
         let name: LabName = format!("{name}-{}", std::process::id()).parse().unwrap();
-        Self { _reaper: Reaper::start(&name), layout: Layout { name }, engine: Mutex::default(), _turn: turn }
+        Self { _reaper: start_reaper(&name), layout: Layout { name }, engine: Mutex::default(), _turn: turn }
     }
 
     /// Runs a bash script in `dir`, and stops at the first command that fails. meshctl connects to node n1.

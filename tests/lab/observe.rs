@@ -3,8 +3,9 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::process::{Child, Command};
+use std::process::Command;
 
+use mesh_tests::KillOnDrop;
 use tempfile::NamedTempFile;
 
 use crate::harness::{Lab, bin};
@@ -14,7 +15,7 @@ use crate::traffic::{responders, whoami, whoami_udp};
 /// A meshctl process that runs in the background against the lab's second node, `n2`. Dropping the value kills the
 /// process.
 pub struct Background {
-    child: Child,
+    child: KillOnDrop,
     written: NamedTempFile,
 }
 
@@ -24,19 +25,12 @@ impl Background {
         let file = || written.as_file().try_clone().unwrap();
         let mut command = Command::new(bin().join("meshctl"));
         command.args(["-H", &format!("unix://{}", lab.socket(2).display())]).args(arguments);
-        Self { child: command.stdout(file()).stderr(file()).spawn().unwrap(), written }
+        Self { child: KillOnDrop(command.stdout(file()).stderr(file()).spawn().unwrap()), written }
     }
 
     /// Returns all output so far if it contains `text`.
     pub fn output_containing(&self, text: &str) -> Option<String> {
         fs::read_to_string(self.written.path()).ok().filter(|all| all.contains(text))
-    }
-}
-
-impl Drop for Background {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

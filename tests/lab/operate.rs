@@ -2,8 +2,9 @@
 //! commands are sent to both the leader and followers.
 
 use std::io::{BufRead, BufReader, Lines};
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{ChildStdout, Command, Stdio};
 
+use mesh_tests::KillOnDrop;
 use serde_json::Value;
 
 use crate::failover::leader;
@@ -15,7 +16,7 @@ const WORKER: u8 = 4;
 
 /// A running `meshctl events` process.
 struct Listener {
-    child: Child,
+    _child: KillOnDrop,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
@@ -29,7 +30,7 @@ impl Listener {
             Command::new(bin().join("meshctl")).args(arguments).stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         assert!(lines.next().unwrap().unwrap().contains(" node create "));
-        Self { child, lines }
+        Self { _child: KillOnDrop(child), lines }
     }
 
     /// Reads events until it finds an event that contains every string in `fragments`.
@@ -37,14 +38,6 @@ impl Listener {
         let has_all = |line: &String| fragments.iter().all(|fragment| line.contains(fragment));
         let found = self.lines.by_ref().map(Result::unwrap).find(has_all);
         assert!(found.is_some(), "the event stream ended without an event containing {fragments:?}");
-    }
-}
-
-impl Drop for Listener {
-    fn drop(&mut self) {
-        // Ignore errors, because the process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -2,7 +2,9 @@
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
+
+use mesh_tests::KillOnDrop;
 
 use crate::harness::{Lab, TIMEOUT, bin, meshctl_stdin};
 use crate::run::import_busybox;
@@ -10,14 +12,14 @@ use crate::tutorials::terminal;
 
 /// A meshctl process that is killed when it is dropped.
 pub struct Session {
-    child: Child,
+    child: KillOnDrop,
     first_line: String,
 }
 
 impl Session {
     /// Starts `command` and waits for its first line of output.
     pub fn start(command: &mut Command) -> Self {
-        let child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let child = KillOnDrop(command.stdout(Stdio::piped()).spawn().unwrap());
         let mut session = Self { child, first_line: String::new() };
         BufReader::new(session.child.stdout.as_mut().unwrap()).read_line(&mut session.first_line).unwrap();
         assert!(!session.first_line.is_empty(), "{command:?} ended early");
@@ -57,12 +59,6 @@ impl Session {
                 assert!(received == sent, "received {} bytes from end {sender}", received.len());
             }
         }
-    }
-}
-
-impl Drop for Session {
-    fn drop(&mut self) {
-        let _exited = self.child.kill().and_then(|()| self.child.wait());
     }
 }
 

@@ -5,9 +5,10 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::ExitStatusExt;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use mesh_tests::KillOnDrop;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::pty::openpty;
 use nix::sys::signal::{Signal, kill};
@@ -25,7 +26,7 @@ const OBJECT: &str = r#"{"ID":"a","Id":"a","Spec":{"Name":"a","Role":"manager"},
 
 /// A running meshctl and the socket that receives its requests. Dropping the value kills the process.
 struct Meshctl {
-    process: Child,
+    process: KillOnDrop,
     api: UnixListener,
     dir: TempDir,
 }
@@ -53,7 +54,7 @@ impl Meshctl {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        Self { process, api, dir }
+        Self { process: KillOnDrop(process), api, dir }
     }
 
     /// Replies with [`OBJECT`] until a request contains `text`. Returns the connection of that request.
@@ -80,13 +81,6 @@ impl Meshctl {
 
     fn wait(&mut self) -> ExitStatus {
         wait_or_kill(&mut self.process, TIMEOUT).expect("meshctl did not exit")
-    }
-}
-
-impl Drop for Meshctl {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

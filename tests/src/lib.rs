@@ -1,5 +1,8 @@
 //! Helpers shared by the test programs under `tests/`.
 
+use std::ops::{Deref, DerefMut};
+use std::process::Child;
+
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 /// Returns `long` under `make test-full`, which sets `MESH_LONG`, and `short` otherwise.
@@ -13,4 +16,27 @@ pub fn count(short: usize, long: usize) -> usize {
 pub fn raise_descriptor_limit() -> nix::Result<()> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard)
+}
+
+/// A child process that is killed when the value is dropped.
+pub struct KillOnDrop(pub Child);
+
+impl Deref for KillOnDrop {
+    type Target = Child;
+
+    fn deref(&self) -> &Child {
+        &self.0
+    }
+}
+
+impl DerefMut for KillOnDrop {
+    fn deref_mut(&mut self) -> &mut Child {
+        &mut self.0
+    }
+}
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _may_have_exited = (self.0.kill(), self.0.wait());
+    }
 }
