@@ -59,11 +59,15 @@ impl<'a> Disks<'a> {
             std::fs::File::create(&image).unwrap().set_len(bytes).unwrap();
             run("mkfs.ext4", &["-q", "-m", "0", path(&image)]);
             lab.fault(&["term", &name]);
-            std::fs::rename(&directory, &aside).unwrap();
-            std::fs::create_dir(&directory).unwrap();
+            std::fs::create_dir(&aside).unwrap();
             disks.on(manager, || {
+                run("mount", &["--bind", path(&directory), path(&aside)]);
                 run("mount", &["-o", "loop", path(&image), path(&directory)]);
                 run("cp", &["-a", &format!("{}/.", path(&aside)), path(&directory)]);
+                // The lab's Docker Engine does not see a node's mounts, so the files that it needs stay on the host.
+                if aside.join("docker").exists() {
+                    run("mount", &["--bind", path(&aside.join("docker")), path(&directory.join("docker"))]);
+                }
                 // Remove the marker file that lets a manager detect that its data directory was copied. A manager that
                 // detects a copy delays its start.
                 std::fs::remove_file(directory.join("cluster/raft/state.born")).unwrap();
@@ -169,23 +173,23 @@ impl<'a> Trial<'a> {
     }
 
     /// Returns the nodes that are not ready according to the manager `observer`.
-    fn down(&self, observer: u8) -> Vec<u8> {
-        down_of(&self.lab.api(observer, "/nodes"))
+    fn unready(&self, observer: u8) -> Vec<Unready> {
+        unready_of(&self.lab.api(observer, "/nodes"))
     }
 
     /// Runs `work` while polling the node list of the manager `observer`. Returns the result of `work`, and every node
     /// that was listed as not ready in the meantime.
-    fn watched<T>(&self, observer: u8, work: impl FnOnce() -> T) -> (T, BTreeSet<u8>) {
+    fn watched<T>(&self, observer: u8, work: impl FnOnce() -> T) -> (T, BTreeSet<Unready>) {
         let stop = AtomicBool::new(false);
         thread::scope(|scope| {
             let stop_guard = StopOnDrop(&stop);
             let watcher = scope.spawn(|| {
                 let mut down = BTreeSet::new();
                 while !stop.load(Ordering::Relaxed) {
-                    down.extend(self.lab.read(observer, "/nodes").iter().flat_map(down_of));
+                    down.extend(self.lab.read(observer, "/nodes").iter().flat_map(unready_of));
                     thread::sleep(Duration::from_millis(100));
                 }
-                down.into_iter().chain(self.down(observer)).collect()
+                down.into_iter().chain(self.unready(observer)).collect()
             });
             let done = work();
             drop(stop_guard);
@@ -207,9 +211,20 @@ impl<'a> Trial<'a> {
     }
 }
 
-fn down_of(nodes: &Value) -> Vec<u8> {
+/// A node that is not ready.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Unready {
+    node: u8,
+    /// Whether the node is connected, and only refuses new tasks because it cannot save its state.
+    cannot_save: bool,
+}
+
+fn unready_of(nodes: &Value) -> Vec<Unready> {
+    let cannot_save = |status: &Value| {
+        status["State"] == "unknown" && status["Message"].to_string().contains("cluster/view")
+    };
     let down = nodes.as_array().unwrap().iter().filter(|node| node["Status"]["State"] != "ready");
-    down.map(number).collect()
+    down.map(|node| Unready { node: number(node), cannot_save: cannot_save(&node["Status"]) }).collect()
 }
 
 /// Returns the faults to inject, each with its round number. Every round has a frozen disk and then a full disk.
@@ -270,7 +285,7 @@ fn leader_disk_fault_does_not_disrupt_cluster() {
             println!("{fault:?} disk on n{faulty}: highest write latencies {waits:?}");
             trial.disks.repair(faulty, fault);
             assert!(
-                down.iter().all(|node| *node == faulty),
+                down.iter().all(|unready| unready.node == faulty),
                 "nodes {down:?} were down, but only n{faulty} had a disk fault"
             );
             assert!(waits.iter().all(|wait| *wait <= MAX_WRITE_LATENCY), "{fault:?}: {waits:?}");
@@ -303,6 +318,9 @@ fn single_manager_is_read_only_during_disk_fault() {
 fn check_single_manager_fault(trial: &Trial<'_>, fault: Fault, round: usize) {
     let socket = trial.lab.socket(1);
     trial.disks.inject(1, fault);
+    // If its agent writes to the full disk, the manager's own node becomes unschedulable (guarantee F23).
+    let is_allowed =
+        |unready: &Unready| matches!(fault, Fault::Full) && unready.node == 1 && unready.cannot_save;
     let write = |number: usize, limit| {
         let body = json!({"Name": format!("{fault:?}{round}-{number}"), "Data": "eHh4".repeat(LARGE / 3)});
         call(&socket, "POST", "/configs/create", Some(&body), limit)
@@ -324,22 +342,24 @@ fn check_single_manager_fault(trial: &Trial<'_>, fault: Fault, round: usize) {
             last = next;
         }
     });
-    assert!(down.is_empty(), "{fault:?}: {down:?} were down");
+    assert!(down.iter().all(is_allowed), "{fault:?}: {down:?}");
     // The manager reserves disk space for Raft in advance. Check that this reserve let the manager write at least
     // `RESERVED_BYTES` after another process had filled the disk.
     let has_reserve = matches!(fault, Fault::Frozen) || noticed * LARGE >= RESERVED_BYTES;
     assert!(has_reserve, "only {noticed} writes succeeded on the full disk");
     let start = Instant::now();
     while start.elapsed() < LONG {
-        // Check that the manager still serves reads and lists every node as ready. The disk is repaired only after this
+        // Check that the manager still serves reads and keeps its nodes. The disk is repaired only after this
         // loop, so a read that waited for the disk would time out.
-        assert_eq!(trial.down(1), [0; 0], "{fault:?}");
+        let down = trial.unready(1);
+        assert!(down.iter().all(is_allowed), "{fault:?}: {down:?}");
         thread::sleep(Duration::from_millis(200));
     }
     let outcome = write(last + 1, Duration::from_secs(1));
     trial.disks.repair(1, fault);
     assert!(is_refused(&outcome), "{fault:?}: {outcome:?}");
     let wait = next_write(&socket, &format!("after-{fault:?}{round}"));
+    trial.lab.wait("all nodes to be ready", || trial.unready(1).is_empty().then_some(()));
     println!(
         "{fault:?} disk on the only manager: {noticed} writes succeeded; the first write after the repair \
          took {wait:?}"
