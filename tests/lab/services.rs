@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::harness::{CmdOutput, Lab};
+use crate::observe::Background;
 
 const NODES: u8 = 3;
 
@@ -114,6 +115,32 @@ fn jobs_complete_and_rerun_on_forced_update() {
         lab.ctl(&[&["service", "create", "--name", "once", "--mode", "global-job"], &ends[..]].concat());
     assert_eq!(everywhere.code, 0, "{everywhere:?}");
     assert!(progress(&everywhere).contains(&"job progress: 3 out of 3 complete"), "{everywhere:?}");
+}
+
+#[test]
+fn global_service_is_incomplete_while_its_task_fails_on_one_node() {
+    let lab = Lab::with_managers("vacant", 2, 2);
+    let data = tempfile::tempdir().unwrap();
+    std::fs::create_dir(data.path().join("n1")).unwrap();
+    let mount = format!("--mount type=bind,src={}/{{{{.Node.Hostname}}}},dst=/data", data.path().display());
+    lab.must(&format!("service create -d --name web --mode global --restart-delay 1h {mount} mesh/whoami:1"));
+    lab.must(&format!(
+        "service create -d --name job --mode global-job --restart-condition none {mount} mesh/whoami:1"
+    ));
+    let waiting = Background::start(&lab, &["service", "update", "--label-add", "a=b", "web"]);
+    lab.wait("the error", || waiting.output_containing("does not exist"));
+    lab.wait("the progress", || waiting.output_containing("1 out of 2 tasks"));
+    lab.wait("only the tasks on n1 to remain", || {
+        let tasks = lab.cluster("/tasks");
+        let wanted = tasks.as_array().unwrap().iter().filter(|task| task["DesiredState"] != "shutdown");
+        wanted.map(|task| &task["Status"]["State"]).eq(["running"; 2]).then_some(())
+    });
+    assert_eq!(lab.must("service ls --format {{.Replicas}}"), "1/2 (0/2 completed)\n1/2\n");
+    assert_eq!(waiting.output_containing("converged"), None);
+
+    lab.must("node update --availability drain n2");
+    lab.wait("the wait to end", || waiting.output_containing("converged"));
+    assert_eq!(lab.must("service ls --format {{.Replicas}}"), "1/1 (0/1 completed)\n1/1\n");
 }
 
 #[test]

@@ -239,6 +239,7 @@ pub fn show(service: &Service, store: &Store) -> WireService {
         schedule_status: service.schedule.as_ref().map(|it| service_status::show_schedule(it).into()),
         rebalance: service.rebalance.as_ref().map(service_status::show_rebalance),
         obstacle: None,
+        eligible_nodes: Vec::new(),
         last_kill_index: 0,
     }
 }

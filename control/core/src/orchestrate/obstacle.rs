@@ -6,6 +6,7 @@ use super::dependencies::{awaited, awaits_update, current_tasks, was_rolled_back
 use super::restart_policy::allows_at;
 use super::slot::Slot;
 use super::update_status::{is_paused, is_updating};
+use crate::id::NodeId;
 use crate::label::Dependency;
 use crate::object::{Service, Task, TaskState, UpdateStatus};
 use crate::spec::ServiceMode;
@@ -141,7 +142,16 @@ impl Store {
         service.spec.mode.is_global()
             && !self.has_cluster_volumes(&Task::sample(service, 0))
             && !self.service_tasks(service.id).any(|task| task.should_run())
-            && !self.nodes().any(|node| Slot::on_node(service.id, node.id).may_get_task(self, service))
+            && self.eligible_nodes(service).is_empty()
+    }
+
+    /// Returns the nodes on which a global service or job may start a task. The set is empty for other modes.
+    pub fn eligible_nodes(&self, service: &Service) -> BTreeSet<NodeId> {
+        if !service.spec.mode.is_global() {
+            return BTreeSet::new();
+        }
+        let nodes = self.nodes().map(|node| node.id);
+        nodes.filter(|node| Slot::on_node(service.id, *node).may_get_task(self, service)).collect()
     }
 }
 

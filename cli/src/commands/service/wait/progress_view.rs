@@ -90,10 +90,10 @@ fn mode_progress(
         .then(|| mode.replicated.and_then(|replicated| replicated.replicas).unwrap_or(1));
     let mut slots = state.slots(replicas.is_none(), None);
     // Each slot represents one replica. Hide the slots of ended tasks, but keep showing them while the service has too
-    // few live replicas.
+    // few live replicas, or while a global service needs a task on their node.
     let live = slots.values().filter(|slot| slot.is_live()).count() as u64;
     if replicas.is_none_or(|replicas| live >= replicas) {
-        slots.retain(|_, slot| slot.is_live());
+        slots.retain(|(_, node), slot| slot.is_live() || service.eligible_nodes.iter().any(|id| id == node));
     }
     let monitor = service.spec.update_config.as_ref().map(|config| config.monitor);
     let monitor = monitor.and_then(|nanos| u64::try_from(nanos).ok()).map(Duration::from_nanos);
@@ -122,8 +122,8 @@ fn mode_progress(
 
 /// Computes the progress of a long-running service by counting its running tasks.
 ///
-/// `replicas` is the desired number of tasks. For a global service it is `None`, and the number of tasks created so far
-/// is used instead. If `may_complete` is set, a task that exited successfully counts as running.
+/// `replicas` is the desired number of tasks. For a global service it is `None`, and the number of slots is used
+/// instead. If `may_complete` is set, a task that exited successfully counts as running.
 fn task_progress(
     replicas: Option<u64>,
     slots: &Slots<'_>,
@@ -133,7 +133,7 @@ fn task_progress(
 ) -> ServiceProgress {
     let is_done = |slot: &SlotTasks<'_>| may_complete && !slot.is_live() && is_complete(slot);
     let count = slots.values().filter(|slot| slot.is_live() || is_done(slot)).count() as u64;
-    let total = replicas.or((count > 0).then_some(count));
+    let total = replicas.or((!slots.is_empty()).then_some(slots.len() as u64));
     let counts = |slot: &SlotTasks<'_>| {
         let serving = slot.current.or(slot.outdated.filter(|_| update.stopped_earlier));
         serving.is_some_and(is_running) || is_done(slot)

@@ -47,7 +47,7 @@ pub async fn watch(State(api): State<ClusterApi>, params: Params) -> Result<Resp
     let store = replicated.read().await?;
     let scope = Scope::read(&params, &store)?;
     let (lines, reader) = mpsc::channel(QUEUE_LENGTH);
-    let watcher = Watcher { replicated, scope, lines, obstacle: None };
+    let watcher = Watcher { replicated, scope, lines, outlook: Outlook::default() };
     tokio::spawn(async move {
         tokio::select! {
             () = watcher.run(since) => {}
@@ -99,8 +99,15 @@ struct Watcher {
     replicated: Arc<dyn ReplicatedStore>,
     scope: Scope,
     lines: mpsc::Sender<Bytes>,
-    /// The reason why the watched service does not converge, as last sent to the client.
+    /// The watched service's outlook, as last sent to the client.
+    outlook: Outlook,
+}
+
+/// The fields of a service that depend on other objects.
+#[derive(Default, PartialEq)]
+struct Outlook {
     obstacle: Option<Obstacle>,
+    eligible_nodes: Vec<String>,
 }
 
 /// The error returned when the client has disconnected.
@@ -156,8 +163,8 @@ impl Watcher {
     async fn send_snapshot(&mut self, since: u64) -> Result<u64, ClientDisconnected> {
         let store = self.replicated.store();
         let index = store.index();
-        self.obstacle = self.current_obstacle(&store);
-        // Always send the watched service, even when resuming. Its obstacle can change while its version stays the
+        self.outlook = self.current_outlook(&store);
+        // Always send the watched service, even when resuming. Its outlook can change while its version stays the
         // same.
         let watched = self.scope.service.map(|id| id.to_string());
         let mut present = Vec::new();
@@ -217,7 +224,7 @@ impl Watcher {
     /// clients can apply them together.
     async fn send_changes(&mut self, index: u64, changes: &[Change]) -> Result<(), ClientDisconnected> {
         let store = self.replicated.store();
-        let mut last = self.refresh_obstacle(index, changes, &store);
+        let mut last = self.refresh_outlook(index, changes, &store);
         for change in changes {
             let affected_tasks = self.affected_tasks(index, change, &store);
             for event in self.event(index, change, &store).into_iter().chain(affected_tasks) {
@@ -296,7 +303,8 @@ impl Watcher {
 
     fn service(&self, found: &Service, store: &Store) -> Object {
         Object::Service(Box::new(WireService {
-            obstacle: self.obstacle.clone(),
+            obstacle: self.outlook.obstacle.clone(),
+            eligible_nodes: self.outlook.eligible_nodes.clone(),
             ..service::show(found, store)
         }))
     }
@@ -305,26 +313,28 @@ impl Watcher {
         store.service(self.scope.service.filter(|_| self.scope.has(ObjectKind::Service))?)
     }
 
-    fn current_obstacle(&self, store: &Store) -> Option<Obstacle> {
-        service::show_obstacle(self.watched_service(store)?, store)
+    fn current_outlook(&self, store: &Store) -> Outlook {
+        self.watched_service(store).map_or_else(Outlook::default, |service| Outlook {
+            obstacle: service::show_obstacle(service, store),
+            eligible_nodes: store.eligible_nodes(service).iter().map(ToString::to_string).collect(),
+        })
     }
 
-    /// Recomputes the reason why the watched service cannot reach its desired state (`self.obstacle`). If the reason
-    /// has changed, returns an event that resends the service.
-    fn refresh_obstacle(&mut self, index: u64, changes: &[Change], store: &Store) -> Option<WatchEvent> {
+    /// Recomputes the watched service's [`Outlook`]. If it has changed, returns an event that resends the service.
+    fn refresh_outlook(&mut self, index: u64, changes: &[Change], store: &Store) -> Option<WatchEvent> {
         let service = self.watched_service(store)?;
         let is_related = |change: &Change| match change {
             Change::Service(delta) => either_version(delta).is_some_and(|found| found.id == service.id),
             Change::Task(delta) => either_version(delta).is_some_and(|task| task.service == service.id),
-            Change::Node(_) => service.spec.mode.is_global(),
+            Change::Node(_) | Change::Volume(_) | Change::VolumeSet(_) => service.spec.mode.is_global(),
             _ => false,
         };
-        if self.obstacle.is_none() && !changes.iter().any(is_related) {
+        if self.outlook.obstacle.is_none() && !changes.iter().any(is_related) {
             return None;
         }
-        let obstacle = self.current_obstacle(store);
-        let previous = std::mem::replace(&mut self.obstacle, obstacle);
-        (previous != self.obstacle).then(|| put(index, self.service(service, store)))
+        let outlook = self.current_outlook(store);
+        let previous = std::mem::replace(&mut self.outlook, outlook);
+        (previous != self.outlook).then(|| put(index, self.service(service, store)))
     }
 
     fn node(&self, found: &mesh_core::object::Node, store: &Store) -> Object {

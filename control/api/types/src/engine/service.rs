@@ -50,6 +50,9 @@ pub struct Service {
     /// service reports any kind of reason, `GET /services/ID` reports only `Dependency`, and lists need `obstacles=true`.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "known_obstacle")]
     pub obstacle: Option<Obstacle>,
+    /// The IDs of the nodes on which a global service or job may start a task. Set only in a watch of one service.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub eligible_nodes: Vec<String>,
     /// The highest version of the service's tasks that had to be killed, or 0 if there are none. This field is an
     /// extension to the Docker API. Only `GET /services/ID` and lists with `status=true` report it.
     #[serde(skip_serializing_if = "blank")]

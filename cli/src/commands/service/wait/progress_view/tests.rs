@@ -209,6 +209,17 @@ fn progress_of_global_service_uses_number_of_existing_tasks_as_total() {
 }
 
 #[test]
+fn global_service_waits_for_failed_task_only_while_its_node_is_eligible() {
+    let eligible = GLOBAL.replacen('{', r#"{"EligibleNodes":["node2aaaaaaaaaa"],"#, 1);
+    let tasks = [test_task("a", 1, 1, "running", "running"), test_task("b", 2, 1, "rejected", "shutdown")];
+    assert_eq!(
+        default_lines(&watched(&eligible, &tasks)),
+        ["overall progress: 1 out of 2 tasks", "node1aaaaaaa running", "node2aaaaaaa rejected"]
+    );
+    assert_eq!(default_lines(&watched(GLOBAL, &tasks)).last().unwrap(), "running");
+}
+
+#[test]
 fn rollback_is_shown_in_summary() {
     let state = watched(WEB, &[test_task("a", 1, 1, "running", "running")]);
     let update = UpdateProgress {
