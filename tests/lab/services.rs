@@ -141,6 +141,11 @@ fn global_service_is_incomplete_while_its_task_fails_on_one_node() {
     lab.must("node update --availability drain n2");
     lab.wait("the wait to end", || waiting.output_containing("converged"));
     assert_eq!(lab.must("service ls --format {{.Replicas}}"), "1/1 (0/1 completed)\n1/1\n");
+
+    lab.must("service update --restart-condition none --env-add WHOAMI_EXIT_AFTER=1s --env-add WHOAMI_EXIT_CODE=0 -d web");
+    lab.wait("the finished task not to count as missing", || {
+        (lab.must("service ls -f name=web --format {{.Replicas}}") == "0/0\n").then_some(())
+    });
 }
 
 #[test]

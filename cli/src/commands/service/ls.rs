@@ -106,6 +106,7 @@ fn replicas(service: &Service) -> String {
         Some(ServiceMode { global_job: Some(_), .. }) => {
             format!("{counts} ({done}/{} completed)", status.desired_tasks + done)
         }
+        Some(ServiceMode { global: Some(_), .. }) => counts,
         _ if done > 0 => format!("{counts} ({done}/{} completed)", status.desired_tasks),
         _ => match placement.map_or(0, |placement| placement.max_replicas) {
             0 => counts,

@@ -80,7 +80,8 @@ pub fn show_rebalance(rebalance: &Rebalance) -> WireRebalance {
 /// global job. Unlike in Docker, a global service or job also counts the eligible nodes that lack a task.
 pub fn counts(service: &Service, store: &Store) -> ServiceStatus {
     let run = service.job.map(|job| job.iteration);
-    let tasks = || store.service_tasks(service.id).filter(|task| run.is_none() || task.job_iteration == run);
+    let tasks = store.service_tasks(service.id);
+    let tasks = tasks.filter(|task| run.is_none() || task.job_iteration == run);
     let is_lost = |task: &Task| {
         let node = task.node.and_then(|node| store.node(node));
         task.status.state == TaskState::Running
@@ -89,14 +90,11 @@ pub fn counts(service: &Service, store: &Store) -> ServiceStatus {
     // Tasks on a node that is down are not counted as running, because their real state is unknown.
     let state = |task: &Task| if is_lost(task) { TaskState::Orphaned } else { task.status.state };
     let mut counts =
-        count(service.spec.mode, run.is_some(), tasks().map(|task| (state(task), task.desired_state)));
-    if service.spec.mode.is_global() && !service.is_idle() {
-        let is_done = |task: &Task| run.is_some() && task.status.state == TaskState::Complete;
-        let counted = tasks().filter(|task| task.desired_state <= TaskState::Complete || is_done(task));
-        let occupied = counted.filter_map(|task| task.node).collect();
-        counts.desired_tasks += store.eligible_nodes(service).difference(&occupied).count() as u64;
-    }
-    if !service.spec.mode.is_job() && counts.running_tasks < counts.desired_tasks {
+        count(service.spec.mode, run.is_some(), tasks.map(|task| (state(task), task.desired_state)));
+    counts.desired_tasks += store.vacant_nodes(service) as u64;
+    if matches!(service.spec.mode, ServiceMode::Replicated { .. })
+        && counts.running_tasks < counts.desired_tasks
+    {
         counts.completed_tasks = store.finished_replicas(service) as u64;
     }
     counts

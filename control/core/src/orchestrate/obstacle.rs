@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::dependencies::{awaited, awaits_update, current_tasks, was_rolled_back};
+use super::outdated::is_outdated;
 use super::restart_policy::allows_at;
 use super::slot::Slot;
+use super::task_facts::is_from_current_run;
 use super::update_status::{is_paused, is_updating};
 use crate::id::NodeId;
 use crate::label::Dependency;
@@ -125,8 +127,15 @@ impl Store {
     /// Returns whether `task` is the newest of its slot, and the restart policy allows no replacement.
     fn stays_ended(&self, service: &Service, task: &Task) -> bool {
         let slot = Slot::of(task);
+        // After a start-first update has continued past a failure, the old task still runs.
+        let has_update_ended = !is_updating(service) && !is_paused(service);
+        let is_left_over =
+            |other: &Task| has_update_ended && other.age() < task.age() && is_outdated(self, service, other);
         !allows_at(self, service, slot, task, task.meta.updated_at)
-            && slot.tasks(self).iter().all(|other| other.id == task.id || is_superseded(other, task))
+            && slot
+                .tasks(self)
+                .iter()
+                .all(|other| other.id == task.id || is_superseded(other, task) || is_left_over(other))
     }
 
     /// Returns whether the service has more replicas than its spec requests. The orchestrator then removes the surplus,
@@ -152,6 +161,22 @@ impl Store {
         }
         let nodes = self.nodes().map(|node| node.id);
         nodes.filter(|node| Slot::on_node(service.id, *node).may_get_task(self, service)).collect()
+    }
+
+    /// Counts the [eligible nodes](Self::eligible_nodes) that lack a task, for example between two failed starts. A node
+    /// lacks no task if its last one has exited with status 0 and will not be restarted.
+    pub fn vacant_nodes(&self, service: &Service) -> usize {
+        let eligible = self.eligible_nodes(service);
+        if eligible.is_empty() || service.is_idle() {
+            return 0;
+        }
+        let has_finished = |task: &Task| {
+            task.status.state == TaskState::Complete
+                && (service.spec.mode.is_job() || self.stays_ended(service, task))
+        };
+        let tasks = self.service_tasks(service.id).filter(|task| is_from_current_run(service, task));
+        let occupants = tasks.filter(|task| task.should_run() || has_finished(task));
+        eligible.difference(&occupants.filter_map(|task| task.node).collect()).count()
     }
 }
 

@@ -118,7 +118,7 @@ impl Service {
     }
 
     /// Returns whether the service is a scheduled job that is between two runs.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.schedule.as_ref().is_some_and(|status| !status.is_running)
     }
 

@@ -95,6 +95,10 @@ fn mode_progress(
     if replicas.is_none_or(|replicas| live >= replicas) {
         slots.retain(|(_, node), slot| slot.is_live() || service.eligible_nodes.iter().any(|id| id == node));
     }
+    // An update also has to reach the nodes whose old task has ended.
+    for node in service.eligible_nodes.iter().filter(|_| update.is_active) {
+        slots.entry((0, node)).or_default();
+    }
     let monitor = service.spec.update_config.as_ref().map(|config| config.monitor);
     let monitor = monitor.and_then(|nanos| u64::try_from(nanos).ok()).map(Duration::from_nanos);
     let restart = service.spec.task_template.restart_policy.as_ref().map_or("", |policy| &policy.condition);

@@ -217,6 +217,11 @@ fn global_service_waits_for_failed_task_only_while_its_node_is_eligible() {
         ["overall progress: 1 out of 2 tasks", "node1aaaaaaa running", "node2aaaaaaa rejected"]
     );
     assert_eq!(default_lines(&watched(GLOBAL, &tasks)).last().unwrap(), "running");
+    let update = UpdateProgress { is_active: true, ..UpdateProgress::default() };
+    assert_eq!(
+        progress_lines(&watched(&eligible, &tasks[..1]), &update)[0],
+        "overall progress: 1 out of 2 tasks"
+    );
 }
 
 #[test]

@@ -197,6 +197,21 @@ fn update_completes_despite_failures_if_failure_action_is_continue() {
     }
 }
 
+#[test]
+fn continued_update_reports_task_that_will_not_be_restarted() {
+    for order in ORDERS {
+        let (mut cluster, service) = updating(2, 3, acting(FailureAction::Continue, order));
+        cluster
+            .update_service(service, |spec| {
+                spec.task.restart.condition = RestartCondition::None;
+                BAD.clone_into(&mut spec.task.container.image);
+            })
+            .unwrap();
+        until_state(&mut cluster, service, UpdateState::Completed);
+        assert!(cluster.store.failed_task(object(&cluster, service)).is_some(), "{order:?}");
+    }
+}
+
 /// When a new task fails during an update, the orchestrator restarts it. Only the first failure counts towards the
 /// update's failure ratio, because the update does not monitor restarted tasks.
 #[test]
