@@ -166,8 +166,7 @@ impl Store {
     /// Counts the [eligible nodes](Self::eligible_nodes) that lack a task, for example between two failed starts. A node
     /// lacks no task if its last one has exited with status 0 and will not be restarted.
     pub fn vacant_nodes(&self, service: &Service) -> usize {
-        let eligible = self.eligible_nodes(service);
-        if eligible.is_empty() || service.is_idle() {
+        if !service.spec.mode.is_global() || service.is_idle() {
             return 0;
         }
         let has_finished = |task: &Task| {
@@ -176,7 +175,7 @@ impl Store {
         };
         let tasks = self.service_tasks(service.id).filter(|task| is_from_current_run(service, task));
         let occupants = tasks.filter(|task| task.should_run() || has_finished(task));
-        eligible.difference(&occupants.filter_map(|task| task.node).collect()).count()
+        self.eligible_nodes(service).difference(&occupants.filter_map(|task| task.node).collect()).count()
     }
 }
 

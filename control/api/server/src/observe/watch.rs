@@ -323,18 +323,28 @@ impl Watcher {
     /// Recomputes the watched service's [`Outlook`]. If it has changed, returns an event that resends the service.
     fn refresh_outlook(&mut self, index: u64, changes: &[Change], store: &Store) -> Option<WatchEvent> {
         let service = self.watched_service(store)?;
-        let is_related = |change: &Change| match change {
-            Change::Service(delta) => either_version(delta).is_some_and(|found| found.id == service.id),
+        let is_global = service.spec.mode.is_global();
+        let follows_volumes = is_global && service.spec.task.node_volumes().next().is_some();
+        let is_own_task = |change: &Change| match change {
             Change::Task(delta) => either_version(delta).is_some_and(|task| task.service == service.id),
-            Change::Node(_) | Change::Volume(_) | Change::VolumeSet(_) => service.spec.mode.is_global(),
             _ => false,
         };
-        if self.outlook.obstacle.is_none() && !changes.iter().any(is_related) {
-            return None;
-        }
-        let outlook = self.current_outlook(store);
-        let previous = std::mem::replace(&mut self.outlook, outlook);
-        (previous != self.outlook).then(|| put(index, self.service(service, store)))
+        let affects_eligibility = |change: &Change| match change {
+            Change::Service(delta) => either_version(delta).is_some_and(|found| found.id == service.id),
+            Change::Node(_) => is_global,
+            Change::Volume(_) | Change::VolumeSet(_) => follows_volumes,
+            _ => follows_volumes && is_own_task(change),
+        };
+        let has_changed = if changes.iter().any(affects_eligibility) {
+            let outlook = self.current_outlook(store);
+            std::mem::replace(&mut self.outlook, outlook) != self.outlook
+        } else if self.outlook.obstacle.is_some() || changes.iter().any(is_own_task) {
+            let obstacle = service::show_obstacle(service, store);
+            std::mem::replace(&mut self.outlook.obstacle, obstacle) != self.outlook.obstacle
+        } else {
+            false
+        };
+        has_changed.then(|| put(index, self.service(service, store)))
     }
 
     fn node(&self, found: &mesh_core::object::Node, store: &Store) -> Object {
