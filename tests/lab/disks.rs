@@ -323,13 +323,7 @@ fn check_single_manager_fault(trial: &Trial<'_>, fault: Fault, round: usize) {
         |unready: &Unready| matches!(fault, Fault::Full) && unready.node == 1 && unready.cannot_save;
     let write = |number: usize, limit| {
         let body = json!({"Name": format!("{fault:?}{round}-{number}"), "Data": "eHh4".repeat(LARGE / 3)});
-        // A large snapshot can stall Raft on a busy machine. That also rejects writes, although space is left.
-        trial.lab.wait("Raft to resume", || {
-            let outcome = call(&socket, "POST", "/configs/create", Some(&body), limit);
-            let is_stalled =
-                matches!(&outcome, Outcome::Response { body, .. } if body.to_string().contains("stalled"));
-            (matches!(fault, Fault::Frozen) || !is_stalled).then_some(outcome)
-        })
+        call(&socket, "POST", "/configs/create", Some(&body), limit)
     };
     let is_refused = |outcome: &Outcome| matches!(outcome, Outcome::Response { status: 503, .. });
     // Once the manager has detected the disk fault, it rejects writes with status 503. A later write may still succeed

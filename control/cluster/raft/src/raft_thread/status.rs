@@ -35,7 +35,7 @@ pub enum Alarm {
     DiskFailed { reason: String },
     /// The Raft thread is making no progress, usually because disk I/O is blocked. The alarm clears when the thread
     /// resumes.
-    #[error("the Raft thread is stalled; this manager's disk is probably not responding")]
+    #[error("the Raft thread is stalled; check this manager's disk and CPU load")]
     Stalled,
     /// The local log lacks entries that this manager has acknowledged to the leader. The Raft thread has stopped.
     #[error(

@@ -116,7 +116,7 @@ pub(super) async fn watch_thread(
         if !is_raised {
             continue;
         }
-        tracing::error!("Raft thread stalled: the disk is not responding");
+        tracing::error!("Raft thread stalled; check the disk and the CPU load");
         let resumed = published.wait_for(|published| published.alarm != Some(Alarm::Stalled));
         drop(resumed.await);
         tracing::info!("Raft thread resumed");
