@@ -13,7 +13,7 @@ use mesh_core::Obstacle;
 use mesh_core::id::NetworkId;
 use mesh_core::label::Dependency;
 use mesh_core::name::{Name, is_alias};
-use mesh_core::object::{AllocatedPort, Service};
+use mesh_core::object::{AllocatedPort, Service, TaskState};
 use mesh_core::port::{Port, Protocol, PublishMode, PublishedPort};
 use mesh_core::secret::SecretString;
 use mesh_core::spec::{
@@ -255,12 +255,15 @@ pub fn show_obstacle(service: &Service, store: &Store) -> Option<WireObstacle> {
     Some(match store.obstacle(service)? {
         Obstacle::Waiting(awaited) => dependency(awaited, false),
         Obstacle::DependencyFailed(awaited) => dependency(awaited, true),
-        Obstacle::TaskFailed(task) if task.status.err.is_empty() => WireObstacle::TaskFailed {
-            task_id: task.id.to_string(),
-            error: "the task was interrupted, and its restart policy forbids a second run".to_owned(),
-        },
         Obstacle::TaskFailed(task) => {
-            WireObstacle::TaskFailed { task_id: task.id.to_string(), error: task.status.err.clone() }
+            let error = match task.status.err.as_str() {
+                "" if task.status.state == TaskState::Complete => {
+                    "the task exited with status 0, but should keep running"
+                }
+                "" => "the task was interrupted, and its restart policy forbids a second run",
+                error => error,
+            };
+            WireObstacle::TaskFailed { task_id: task.id.to_string(), error: error.to_owned() }
         }
         Obstacle::NoEligibleNode => WireObstacle::NoEligibleNode,
     })

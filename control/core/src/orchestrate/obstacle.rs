@@ -11,7 +11,7 @@ use super::update_status::{is_paused, is_updating};
 use crate::id::NodeId;
 use crate::label::Dependency;
 use crate::object::{Service, Task, TaskState, UpdateStatus};
-use crate::spec::ServiceMode;
+use crate::spec::{RestartCondition, ServiceMode};
 use crate::store::Store;
 
 /// A reason why a service cannot reach its desired state.
@@ -52,12 +52,17 @@ impl Store {
         if is_updating(service) || self.is_scaling_down(service) || service.schedule.is_some() {
             return None;
         }
-        current_tasks(self, service).find(|task| {
-            let state = task.status.state;
-            (matches!(state, TaskState::Failed | TaskState::Rejected)
-                || (task.runs_at_most_once() && state > TaskState::Complete))
-                && self.is_last(service, task)
-        })
+        let has_failed = |task: &Task| match task.status.state {
+            TaskState::Failed | TaskState::Rejected => true,
+            // Status 0 is a failure if the task had to keep running, or had to take over from a running task.
+            TaskState::Complete if !service.spec.mode.is_job() => {
+                let is_live = |other: &Task| other.should_run() && !other.status.state.is_final();
+                task.spec.restart.condition == RestartCondition::Any
+                    || Slot::of(task).tasks(self).iter().any(|other| is_live(other))
+            }
+            state => task.runs_at_most_once() && state > TaskState::Complete,
+        };
+        current_tasks(self, service).find(|task| has_failed(task) && self.is_last(service, task))
     }
 
     /// Counts the replicas of `service` that have exited with status 0 as [`UNTIL_EXIT`](crate::label::UNTIL_EXIT)
@@ -164,14 +169,16 @@ impl Store {
     }
 
     /// Counts the [eligible nodes](Self::eligible_nodes) that lack a task, for example between two failed starts. A node
-    /// lacks no task if its last one has exited with status 0 and will not be restarted.
+    /// lacks no task if its last one has exited with status 0 and its restart condition accepts that.
     pub fn vacant_nodes(&self, service: &Service) -> usize {
         if !service.spec.mode.is_global() || service.is_idle() {
             return 0;
         }
         let has_finished = |task: &Task| {
             task.status.state == TaskState::Complete
-                && (service.spec.mode.is_job() || self.stays_ended(service, task))
+                && (service.spec.mode.is_job()
+                    || (task.spec.restart.condition != RestartCondition::Any
+                        && self.stays_ended(service, task)))
         };
         let tasks = self.service_tasks(service.id).filter(|task| is_from_current_run(service, task));
         let occupants = tasks.filter(|task| task.should_run() || has_finished(task));

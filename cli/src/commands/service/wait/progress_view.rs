@@ -95,8 +95,8 @@ fn mode_progress(
     if replicas.is_none_or(|replicas| live >= replicas) {
         slots.retain(|(_, node), slot| slot.is_live() || service.eligible_nodes.iter().any(|id| id == node));
     }
-    // An update also has to reach the nodes whose old task has ended.
-    for node in service.eligible_nodes.iter().filter(|_| update.is_active) {
+    // Every eligible node gets a task, but only an update is certain to replace one that has ended.
+    for node in service.eligible_nodes.iter().filter(|node| update.is_active || !state.has_ended_on(node)) {
         slots.entry((0, node)).or_default();
     }
     let monitor = service.spec.update_config.as_ref().map(|config| config.monitor);
@@ -135,7 +135,10 @@ fn task_progress(
     monitor: Option<Duration>,
     may_complete: bool,
 ) -> ServiceProgress {
-    let is_done = |slot: &SlotTasks<'_>| may_complete && !slot.is_live() && is_complete(slot);
+    let is_done = |slot: &SlotTasks<'_>| {
+        let runs_again = slot.is_live() || (update.is_active && slot.has_run_other_spec());
+        may_complete && !runs_again && is_complete(slot)
+    };
     let count = slots.values().filter(|slot| slot.is_live() || is_done(slot)).count() as u64;
     let total = replicas.or((!slots.is_empty()).then_some(slots.len() as u64));
     let counts = |slot: &SlotTasks<'_>| {

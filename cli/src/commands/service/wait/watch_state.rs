@@ -44,6 +44,8 @@ pub struct SlotTasks<'a> {
     /// The newest ended task that was created from the current spec. A task has ended if its state is `complete`,
     /// `failed` or `rejected`.
     pub ended: Option<&'a Task>,
+    /// The newest ended task that was created from another spec.
+    ended_outdated: Option<&'a Task>,
     /// The newest task that was created from an older spec but is still meant to run until it is replaced.
     pub outdated: Option<&'a Task>,
     /// The newest task that is stuck on its node, for example because the node is down, or that waits for an address.
@@ -54,6 +56,11 @@ impl SlotTasks<'_> {
     /// Returns whether the slot has a task that is meant to run.
     pub fn is_live(&self) -> bool {
         self.current.is_some() || self.outdated.is_some() || self.waiting.is_some()
+    }
+
+    /// Returns whether another spec has run since the `ended` task, as before a rollback.
+    pub fn has_run_other_spec(&self) -> bool {
+        self.ended_outdated.map(|task| &task.created_at) > self.ended.map(|task| &task.created_at)
     }
 }
 
@@ -131,6 +138,12 @@ impl WatchState {
         self.service.as_ref().filter(|_| self.synced)
     }
 
+    /// Returns whether the newest task on `node` has ended on its own.
+    pub fn has_ended_on(&self, node: &str) -> bool {
+        let tasks = self.tasks.values().map(|watched| &watched.task).filter(|task| task.node_id == node);
+        tasks.max_by_key(|task| &task.created_at).is_some_and(has_ended)
+    }
+
     /// Groups the tasks by slot, or by node if `global` is set. If `job_iteration` is set, only tasks of that job
     /// iteration are included.
     pub fn slots(&self, global: bool, job_iteration: Option<u64>) -> Slots<'_> {
@@ -141,10 +154,10 @@ impl WatchState {
             }
             let key = if global { (0, task.node_id.as_str()) } else { (task.slot, "") };
             let slot = slots.entry(key).or_default();
-            let ended = matches!(task.status.state.as_str(), "complete" | "failed" | "rejected");
-            match (ended, should_run(task), *outdated) {
+            match (has_ended(task), should_run(task), *outdated) {
                 _ if *waits_for_node => keep_newest(&mut slot.waiting, task),
                 (true, _, false) => keep_newest(&mut slot.ended, task),
+                (true, _, true) => keep_newest(&mut slot.ended_outdated, task),
                 (false, true, false) => keep_newest(&mut slot.current, task),
                 (false, true, true) => keep_newest(&mut slot.outdated, task),
                 _ => {}
@@ -159,6 +172,10 @@ fn keep_newest<'a>(kept: &mut Option<&'a Task>, task: &'a Task) {
     if kept.is_none_or(|known| known.created_at < task.created_at) {
         *kept = Some(task);
     }
+}
+
+fn has_ended(task: &Task) -> bool {
+    matches!(task.status.state.as_str(), "complete" | "failed" | "rejected")
 }
 
 fn should_run(task: &Task) -> bool {

@@ -217,11 +217,24 @@ fn global_service_waits_for_failed_task_only_while_its_node_is_eligible() {
         ["overall progress: 1 out of 2 tasks", "node1aaaaaaa running", "node2aaaaaaa rejected"]
     );
     assert_eq!(default_lines(&watched(GLOBAL, &tasks)).last().unwrap(), "running");
+    assert_eq!(default_lines(&watched(&eligible, &tasks[..1]))[0], "overall progress: 1 out of 2 tasks");
+
+    let [running, rejected] = tasks;
+    let state = watched(&eligible, &[running, TestTask { outdated: true, ..rejected }]);
     let update = UpdateProgress { is_active: true, ..UpdateProgress::default() };
-    assert_eq!(
-        progress_lines(&watched(&eligible, &tasks[..1]), &update)[0],
-        "overall progress: 1 out of 2 tasks"
-    );
+    assert_eq!(progress_lines(&state, &update)[0], "overall progress: 1 out of 2 tasks");
+    assert_eq!(default_lines(&state)[0], "overall progress: 1 out of 1 tasks");
+}
+
+#[test]
+fn rollback_does_not_count_task_that_completed_before_the_update() {
+    let service = WEB.replace(r#""Name""#, r#""TaskTemplate":{"RestartPolicy":{"Condition":"none"}},"Name""#);
+    let failed = |id, slot| TestTask { outdated: true, ..test_task(id, slot, 2, "failed", "shutdown") };
+    let complete = |id, slot, second| test_task(id, slot, second, "complete", "shutdown");
+    let state =
+        watched(&service, &[failed("a", 1), complete("b", 1, 3), complete("c", 2, 1), failed("d", 2)]);
+    let update = UpdateProgress { is_active: true, ..UpdateProgress::default() };
+    assert_eq!(progress_lines(&state, &update)[0], "overall progress: 1 out of 2 tasks");
 }
 
 #[test]

@@ -212,6 +212,28 @@ fn continued_update_reports_task_that_will_not_be_restarted() {
     }
 }
 
+#[test]
+fn exit_status_zero_is_reported_if_task_had_to_keep_running() {
+    for (order, condition, has_failed) in [
+        (UpdateOrder::StopFirst, RestartCondition::Any, true),
+        (UpdateOrder::StopFirst, RestartCondition::OnFailure, false),
+        (UpdateOrder::StartFirst, RestartCondition::OnFailure, true),
+    ] {
+        let (mut cluster, service) = updating(2, 1, acting(FailureAction::Continue, order));
+        let breaks = Some((TaskState::Starting, TaskState::Complete));
+        cluster.set_image_behaviour(NEXT, Behaviour { breaks, ..Behaviour::default() });
+        cluster
+            .update_service(service, |spec| {
+                (spec.task.restart.condition, spec.task.restart.max_attempts) = (condition, 1);
+                NEXT.clone_into(&mut spec.task.container.image);
+            })
+            .unwrap();
+        cluster.run_for(secs(60));
+        let failed = cluster.store.failed_task(object(&cluster, service));
+        assert_eq!(failed.is_some(), has_failed, "{order:?} {condition:?}");
+    }
+}
+
 /// When a new task fails during an update, the orchestrator restarts it. Only the first failure counts towards the
 /// update's failure ratio, because the update does not monitor restarted tasks.
 #[test]
