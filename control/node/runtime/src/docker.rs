@@ -57,6 +57,7 @@ use crate::exec::{ExecCommand, ExecSession};
 use crate::files::{create_private_dir, remove_dir_all};
 use crate::health::{Probe, ProbeOutcome, http};
 use crate::images::transfer::Receiver;
+use crate::limiter::Limiter;
 use crate::logs::{LogQuery, LogStream};
 use crate::native::cgroup::TaskCgroup;
 use crate::native::health_checks::{collect, outcome_of};
@@ -94,6 +95,11 @@ struct Inner {
     tasks: TaskTable<TaskRecord>,
     /// Saved logs of removed tasks.
     logs: LogStore,
+    starts: Limiter,
+    /// Removals have their own limit, so that they do not wait for the queued starts.
+    removals: Limiter,
+    /// Held during a sweep. Each failed cleanup begins one, and together they would overload a slow engine.
+    sweeping: tokio::sync::Mutex<()>,
 }
 
 type TaskEntry = crate::task_table::TaskEntry<TaskRecord>;
@@ -130,6 +136,9 @@ impl DockerRuntime {
             engine,
             tasks: TaskTable::new(),
             logs: LogStore::open(config.data_dir.join("logs"))?,
+            starts: Limiter::new(),
+            removals: Limiter::new(),
+            sweeping: tokio::sync::Mutex::default(),
             config,
         });
         recover::adopt_tasks(&inner).await?;
@@ -237,7 +246,7 @@ impl Runtime for DockerRuntime {
             }
             Ok(inner.tasks.add(record?).record.prepared.clone())
         };
-        Box::pin(self.inner.tasks.exclusive(task, prepare)).await
+        self.inner.tasks.exclusive(task, self.inner.starts.clone().run(Box::pin(prepare))).await
     }
 
     async fn start(&self, task: &TaskId) -> Result<u32, RuntimeError> {
@@ -338,6 +347,6 @@ impl Runtime for DockerRuntime {
     async fn remove(&self, task: &TaskId) -> Result<(), RuntimeError> {
         let (inner, task) = (Arc::clone(&self.inner), *task);
         let remove = async move { inner.remove(task).await.map(|()| inner.tasks.remove(task)) };
-        self.inner.tasks.exclusive(task, remove).await
+        self.inner.tasks.exclusive(task, self.inner.removals.clone().run(Box::pin(remove))).await
     }
 }

@@ -33,6 +33,7 @@ mod freezer;
 mod grace_period;
 pub mod health;
 pub mod images;
+mod limiter;
 mod live_mounts;
 pub mod logs;
 mod mutex;

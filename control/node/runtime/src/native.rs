@@ -31,7 +31,6 @@ mod rootfs;
 mod secret_files;
 pub(crate) mod shim;
 mod spawn;
-mod start_limiter;
 pub(crate) mod task_dir;
 mod terminal;
 pub(crate) mod usage;
@@ -53,7 +52,6 @@ pub use self::image::is_built_in;
 pub use self::images::NativeImages;
 pub use self::oci::find_runtime;
 use self::provisioner::Provisioner;
-use self::start_limiter::StartLimiter;
 use self::task_dir::{TaskDir, TaskRecord};
 pub use self::volumes::VolumeStore;
 use crate::blocking::blocking;
@@ -63,6 +61,7 @@ use crate::error::RuntimeError;
 use crate::exec::{Attachment, ExecCommand, ExecSession};
 use crate::health::{Probe, ProbeOutcome};
 use crate::images::transfer::Receiver;
+use crate::limiter::Limiter;
 use crate::logs::{self, LogQuery, LogStream};
 use crate::mutex::locked;
 use crate::runtime::Runtime;
@@ -85,7 +84,7 @@ struct Inner {
     provisioner: Provisioner,
     tasks: TaskTable<TaskRecord>,
     pending: Mutex<HashMap<TaskId, Pending>>,
-    starts: StartLimiter,
+    starts: Limiter,
 }
 
 /// The resources that the daemon holds for a task that is prepared but not started. When the task starts, they are
@@ -173,7 +172,7 @@ impl NativeRuntime {
             provisioner,
             tasks: TaskTable::new(),
             pending: Mutex::default(),
-            starts: StartLimiter::new(),
+            starts: Limiter::new(),
         });
         for (record, recovered) in found {
             let times = inner.provisioner.task_dir(record.launch.id).times();

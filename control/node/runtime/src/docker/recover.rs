@@ -95,6 +95,7 @@ pub fn sweep(inner: Weak<Inner>) {
 }
 
 async fn try_sweep(inner: &Arc<Inner>) -> Result<(), RuntimeError> {
+    let _guard = inner.sweeping.lock().await;
     let mut last = Ok(());
     for OwnContainer { id, task } in inner.engine.own_containers(None).await? {
         let held = Arc::clone(inner);

@@ -10,7 +10,8 @@ use mesh_runtime::Runtime;
 use mesh_runtime::container_events::ContainerAction;
 use mesh_runtime::error::{Origin, RuntimeError};
 use mesh_runtime::health::Probe;
-use mesh_runtime::task::{RunState, TaskFile};
+use mesh_runtime::task::{RunState, TaskFile, TaskLaunch};
+use tokio::time::timeout;
 
 use crate::engine::shared;
 use crate::support::{Node, TEST_TIMEOUT, inside, launch, next_exit, running, state, words};
@@ -198,4 +199,29 @@ async fn secrets_are_read_only_files_in_memory() {
     assert!(runtime.list().await[0].launch.files.is_empty());
     runtime.remove(&launch.id).await.expect("remove");
     assert_eq!(node.leftovers(), Vec::<String>::new());
+}
+
+#[tokio::test]
+async fn slow_engine_gets_limited_number_of_requests() {
+    let mut node = Node::new(shared(), "slow");
+    node.config.socket = node.engine.dir.join("silent.sock");
+    let listener = tokio::net::UnixListener::bind(&node.config.socket).expect("listen");
+    let runtime = node.open().await;
+    let limit = 4 * std::thread::available_parallelism().expect("CPU count").get();
+    for bits in 0..2 * (limit as u128 + 1) {
+        let (runtime, launch) = (runtime.clone(), TaskLaunch { image: "app:1".to_owned(), ..launch(bits) });
+        tokio::spawn(async move {
+            if bits % 2 == 0 {
+                runtime.prepare(&launch).await.map(drop)
+            } else {
+                runtime.remove(&launch.id).await
+            }
+        });
+    }
+    // Starts and removals each have the limit. The additional request is the search for orphaned containers.
+    let mut requests = Vec::new();
+    for _ in 0..=2 * limit {
+        requests.push(timeout(TEST_TIMEOUT, listener.accept()).await.expect("request").expect("accept"));
+    }
+    assert!(timeout(Duration::from_millis(500), listener.accept()).await.is_err());
 }

@@ -1,7 +1,8 @@
-//! Limits how many tasks are prepared or started at once.
+//! Limits how many operations on tasks run at once.
 //!
 //! Each start uses a thread of the daemon and contends for kernel locks. With hundreds of such threads, a lock holder
-//! can wait a long time for the CPU. This stalls the daemon's high-priority threads if they need the same lock.
+//! can wait a long time for the CPU. This stalls the daemon's high-priority threads if they need the same lock. A
+//! Docker Engine works on all its requests at once, so hundreds of them time out together.
 
 use std::num::NonZero;
 use std::pin::pin;
@@ -11,22 +12,21 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Maximum number of tasks per CPU that are prepared or started at once. It is above 1 because these operations spend
-/// part of their time blocked.
+/// Maximum number of concurrent operations per CPU. It is above 1 because they spend part of their time blocked.
 const OPERATIONS_PER_CPU: usize = 4;
 
-/// Time after which a prepare or start operation releases its permit, even if it has not finished. A hung operation,
-/// for example on a network file system, therefore cannot block other starts forever.
+/// Time after which an operation releases its permit, even if it has not finished. A hung operation, for example on a
+/// network file system, therefore cannot block the others forever.
 ///
 /// The timeout is long so that it does not expire on a host that is merely overloaded, where more concurrent operations
 /// would add to the load.
 const PERMIT_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// A limit on the number of tasks that are prepared or started at once. Clones share the limit.
+/// A limit on the number of concurrent operations. Clones share the limit.
 #[derive(Debug, Clone)]
-pub struct StartLimiter(Arc<Semaphore>);
+pub struct Limiter(Arc<Semaphore>);
 
-impl StartLimiter {
+impl Limiter {
     pub fn new() -> Self {
         let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
         Self(Arc::new(Semaphore::new(cpus * OPERATIONS_PER_CPU)))
@@ -52,7 +52,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hung_operation_releases_its_permit_after_timeout() {
-        let (limiter, start) = (StartLimiter(Arc::new(Semaphore::new(1))), Instant::now());
+        let (limiter, start) = (Limiter(Arc::new(Semaphore::new(1))), Instant::now());
         tokio::select! {
             biased;
             () = limiter.clone().run(std::future::pending()) => {}
