@@ -46,9 +46,10 @@ fn serve_downloads(mut stream: TcpStream) {
     let mut wanted = [0; 1];
     // Each byte from the client requests one download. Serve these requests until the client closes the connection.
     while stream.read_exact(&mut wanted).is_ok() {
-        let mut reply = format!("{from:<32}").into_bytes();
-        reply.resize(32 + BYTES, wanted[0]);
-        if stream.write_all(&reply).is_err() {
+        // Filling the whole reply first could outlast the client's timeout on a busy machine.
+        let header = stream.write_all(format!("{from:<32}").as_bytes());
+        let part = vec![wanted[0]; BYTES / 16];
+        if header.and_then(|()| (0..16).try_for_each(|_| stream.write_all(&part))).is_err() {
             return;
         }
     }
