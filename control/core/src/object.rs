@@ -492,6 +492,11 @@ impl Task {
         self.desired_state <= TaskState::Running
     }
 
+    /// Returns whether the task [should run](Self::should_run) and has not ended.
+    pub(crate) fn may_run(&self) -> bool {
+        self.should_run() && !self.status.state.is_final()
+    }
+
     /// Returns a key that sorts tasks from oldest to newest. Uncommitted tasks sort last.
     pub(crate) fn age(&self) -> (u64, TaskId) {
         let drafted = self.meta.version == 0;

@@ -95,7 +95,7 @@ pub fn remove_content<K: ContentKind>(
 fn users<K: ContentKind>(store: &Store, id: Id<K>) -> BTreeSet<String> {
     let services = K::table(store).users(id);
     let tasks =
-        store.tasks().filter(|task| is_active(task) && references_content(task, id)).map(|task| task.service);
+        store.tasks().filter(|task| task.may_run() && references_content(task, id)).map(|task| task.service);
     let names = services.chain(tasks).filter_map(|service| store.service(service));
     let routed = store.services().filter(|service| {
         let is_updating = service.update.as_ref().is_some_and(|it| it.state == UpdateState::Updating);
@@ -104,10 +104,6 @@ fn users<K: ContentKind>(store: &Store, id: Id<K>) -> BTreeSet<String> {
         specs.flat_map(|spec| K::table(store).of_routes(spec)).any(|it| it == id)
     });
     names.chain(routed).map(|service| service.spec.name.to_string()).collect()
-}
-
-fn is_active(task: &Task) -> bool {
-    task.should_run() && !task.status.state.is_final()
 }
 
 fn references_content<K: ContentKind>(task: &Task, id: Id<K>) -> bool {

@@ -111,7 +111,7 @@ pub(super) fn progress(
     let follows = || !last.status.state.is_final() || restart_policy::allows(draft, service, slot, last);
     if present().any(|task| is_completion(service, task)) {
         JobProgress::Complete
-    } else if present().any(|task| task.should_run() && !task.status.state.is_final()) || follows() {
+    } else if present().any(|task| task.may_run()) || follows() {
         JobProgress::InProgress
     } else {
         JobProgress::GivenUp

@@ -56,9 +56,8 @@ impl Store {
             TaskState::Failed | TaskState::Rejected => true,
             // Status 0 is a failure if the task had to keep running, or had to take over from a running task.
             TaskState::Complete if !service.spec.mode.is_job() => {
-                let is_live = |other: &Task| other.should_run() && !other.status.state.is_final();
                 task.spec.restart.condition == RestartCondition::Any
-                    || Slot::of(task).tasks(self).iter().any(|other| is_live(other))
+                    || Slot::of(task).tasks(self).iter().any(|other| other.may_run())
             }
             state => task.runs_at_most_once() && state > TaskState::Complete,
         };
@@ -187,5 +186,5 @@ impl Store {
 }
 
 fn is_superseded(task: &Task, by: &Task) -> bool {
-    task.age() < by.age() && (!task.should_run() || task.status.state.is_final())
+    task.age() < by.age() && !task.may_run()
 }

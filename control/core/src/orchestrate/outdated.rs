@@ -99,7 +99,7 @@ pub(super) fn is_slot_outdated(store: &Store, service: &Service, slot: Slot, tas
 
 /// Returns whether `tasks`, the tasks of `slot`, include a live task with an old spec that cannot be replaced yet.
 pub(super) fn is_slot_held_back(store: &Store, service: &Service, slot: Slot, tasks: &[Arc<Task>]) -> bool {
-    let mut live = tasks.iter().filter(|task| task.should_run() && !task.status.state.is_final());
+    let mut live = tasks.iter().filter(|task| task.may_run());
     live.any(|task| is_outdated(store, service, task)) && !slot.may_get_task(store, service)
 }
 

@@ -125,7 +125,7 @@ fn progress(store: &Store, spread: &Spread, task: TaskId) -> MoveProgress {
 /// slot has no newer task. Also returns `None` if the newest task has ended or is not meant to run.
 fn successor(store: &Store, task: &Task) -> Option<Arc<Task>> {
     let last = Slot::of(task).tasks(store).pop()?;
-    Some(last).filter(|last| last.should_run() && last.age() > task.age() && !last.status.state.is_final())
+    Some(last).filter(|last| last.may_run() && last.age() > task.age())
 }
 
 /// Picks a task on `node` that can be moved to another node. The task must be running with the service's current spec,
@@ -243,7 +243,7 @@ impl Spread {
 
 /// Counts the tasks of all services on `node`, except for tasks that are moving away.
 fn total_tasks(store: &Store, node: NodeId) -> usize {
-    let live = store.node_tasks(node).filter(|task| task.should_run() && !task.status.state.is_final());
+    let live = store.node_tasks(node).filter(|task| task.may_run());
     live.filter(|task| store.service(task.service).is_some_and(|service| !is_moving(service, task))).count()
 }
 

@@ -61,8 +61,7 @@ impl Slot {
             return false;
         };
         let Some(task) = self.cluster_volume_sample(store, service) else { return may_host(node, service) };
-        let is_live =
-            || self.tasks(store).iter().any(|task| task.should_run() && !task.status.state.is_final());
+        let is_live = || self.tasks(store).iter().any(|task| task.may_run());
         store.volumes_of(&task).is_some_and(|set| {
             (set.next_node() == id && service.spec.task.placement.admits(node))
                 || (set.node == id && is_live())

@@ -56,7 +56,7 @@ pub(super) fn unfinished<'s>(
     store: &'s Store,
     service: &Service,
 ) -> impl Iterator<Item = &'s Arc<Task>> + use<'s> {
-    store.service_tasks(service.id).filter(|task| task.should_run() && !task.status.state.is_final())
+    store.service_tasks(service.id).filter(|task| task.may_run())
 }
 
 impl ScheduleStatus {

@@ -13,7 +13,7 @@ use crate::store::Store;
 /// For a replicated service, this scans all tasks of the service. For a global service, it scans only the tasks on
 /// `task`'s node.
 pub(super) fn outgoing(store: &Store, task: &Task) -> Vec<TaskId> {
-    let takes_over = |other: &&Arc<Task>| other.id != task.id && is_live(other);
+    let takes_over = |other: &&Arc<Task>| other.id != task.id && other.may_run();
     if task.slot == 0 {
         let there = task.node.into_iter().flat_map(|node| store.node_tasks(node));
         let others = there.filter(|other| other.service == task.service).filter(takes_over);
@@ -23,7 +23,7 @@ pub(super) fn outgoing(store: &Store, task: &Task) -> Vec<TaskId> {
         return Vec::new();
     }
     let mut slots: BTreeMap<u32, Vec<&Arc<Task>>> = BTreeMap::new();
-    for task in store.service_tasks(task.service).filter(|task| is_live(task)) {
+    for task in store.service_tasks(task.service).filter(|task| task.may_run()) {
         slots.entry(task.slot).or_default().push(task);
     }
     slots.into_values().filter(|tasks| tasks.len() > 1).flat_map(|tasks| older(&tasks)).collect()
@@ -32,8 +32,4 @@ pub(super) fn outgoing(store: &Store, task: &Task) -> Vec<TaskId> {
 fn older(tasks: &[&Arc<Task>]) -> Vec<TaskId> {
     let youngest = tasks.iter().map(|task| task.age()).max();
     tasks.iter().filter(|task| Some(task.age()) != youngest).map(|task| task.id).collect()
-}
-
-fn is_live(task: &Task) -> bool {
-    task.should_run() && !task.status.state.is_final()
 }

@@ -147,7 +147,7 @@ impl Store {
             };
             Some(format!("task {} {effect}", task.slot_name()))
         };
-        let live = self.node_tasks(node).filter(|task| task.should_run() && !task.status.state.is_final());
+        let live = self.node_tasks(node).filter(|task| task.may_run());
         live.filter_map(|task| describe(task)).collect()
     }
 

@@ -468,7 +468,7 @@ impl Store {
             || (task.runs_at_most_once() && task.status.state >= TaskState::Assigned)
             || has_data_there()
             || self.pinned_node(task) == task.node;
-        task.should_run() && !task.status.state.is_final() && is_bound
+        task.may_run() && is_bound
     }
 }
 
