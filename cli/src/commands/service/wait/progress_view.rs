@@ -96,7 +96,10 @@ fn mode_progress(
         slots.retain(|(_, node), slot| slot.is_live() || service.eligible_nodes.iter().any(|id| id == node));
     }
     // Every eligible node gets a task, but only an update is certain to replace one that has ended.
-    for node in service.eligible_nodes.iter().filter(|node| update.is_active || !state.has_ended_on(node)) {
+    let ended = state.ended_nodes();
+    for node in
+        service.eligible_nodes.iter().filter(|node| update.is_active || !ended.contains(node.as_str()))
+    {
         slots.entry((0, node)).or_default();
     }
     let monitor = service.spec.update_config.as_ref().map(|config| config.monitor);

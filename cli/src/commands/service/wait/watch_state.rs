@@ -1,6 +1,6 @@
 //! A local copy of a service and its tasks, built from watch events.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_api::engine::service::Service;
 use mesh_api::engine::task::Task;
@@ -138,10 +138,13 @@ impl WatchState {
         self.service.as_ref().filter(|_| self.synced)
     }
 
-    /// Returns whether the newest task on `node` has ended on its own.
-    pub fn has_ended_on(&self, node: &str) -> bool {
-        let tasks = self.tasks.values().map(|watched| &watched.task).filter(|task| task.node_id == node);
-        tasks.max_by_key(|task| &task.created_at).is_some_and(has_ended)
+    /// Returns the IDs of the nodes whose newest task has ended on its own.
+    pub fn ended_nodes(&self) -> BTreeSet<&str> {
+        let mut newest = BTreeMap::new();
+        for WatchedTask { task, .. } in self.tasks.values() {
+            keep_newest(newest.entry(task.node_id.as_str()).or_default(), task);
+        }
+        newest.into_iter().filter(|(_, task)| task.is_some_and(has_ended)).map(|(node, _)| node).collect()
     }
 
     /// Groups the tasks by slot, or by node if `global` is set. If `job_iteration` is set, only tasks of that job
