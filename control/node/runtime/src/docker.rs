@@ -40,7 +40,7 @@ use async_trait::async_trait;
 use bollard::Docker;
 use bollard::query_parameters::TopOptions;
 use mesh_core::id::TaskId;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 pub use self::config::{DockerConfig, LABEL_OWNER};
@@ -98,8 +98,8 @@ struct Inner {
     starts: Limiter,
     /// Removals have their own limit, so that they do not wait for the queued starts.
     removals: Limiter,
-    /// Held during a sweep. Each failed cleanup begins one, and together they would overload a slow engine.
-    sweeping: tokio::sync::Mutex<()>,
+    /// Requests a sweep of orphaned containers. Requests are merged, so that they do not overload a slow engine.
+    sweeps: watch::Sender<()>,
 }
 
 type TaskEntry = crate::task_table::TaskEntry<TaskRecord>;
@@ -138,11 +138,11 @@ impl DockerRuntime {
             logs: LogStore::open(config.data_dir.join("logs"))?,
             starts: Limiter::new(),
             removals: Limiter::new(),
-            sweeping: tokio::sync::Mutex::default(),
+            sweeps: watch::Sender::default(),
             config,
         });
         recover::adopt_tasks(&inner).await?;
-        recover::sweep(Arc::downgrade(&inner));
+        recover::start_sweeper(&inner);
         Ok(Self { inner })
     }
 
@@ -242,7 +242,7 @@ impl Runtime for DockerRuntime {
                 && let Err(error) = inner.remove(task).await
             {
                 tracing::warn!(%task, %error, "failed to clean up a task that could not be prepared");
-                recover::sweep(Arc::downgrade(&inner));
+                inner.sweeps.send_replace(());
             }
             Ok(inner.tasks.add(record?).record.prepared.clone())
         };

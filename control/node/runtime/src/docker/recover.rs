@@ -1,7 +1,7 @@
 //! Takes over the tasks that were started before the daemon restarted, and removes containers that belong to no task.
 
 use std::fs;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::id::TaskId;
@@ -82,20 +82,24 @@ async fn state_of(
     Ok(Some(running))
 }
 
-/// Removes this node's orphaned containers in the background. Retries until it succeeds or the runtime is dropped.
-pub fn sweep(inner: Weak<Inner>) {
+/// Removes this node's orphaned containers now and on each request, until the runtime is dropped. Retries on failure.
+pub fn start_sweeper(inner: &Arc<Inner>) {
+    let (mut requests, inner) = (inner.sweeps.subscribe(), Arc::downgrade(inner));
+    requests.mark_changed();
     essential::spawn("container sweep", async move {
-        while let Some(inner) = inner.upgrade() {
-            let Err(error) = try_sweep(&inner).await else { return };
+        while requests.changed().await.is_ok()
+            && let Some(inner) = inner.upgrade()
+        {
+            let Err(error) = sweep(&inner).await else { continue };
             tracing::warn!(%error, "failed to remove orphaned containers; retrying");
             drop(inner);
             sleep(RETRY_DELAY).await;
+            requests.mark_changed();
         }
     });
 }
 
-async fn try_sweep(inner: &Arc<Inner>) -> Result<(), RuntimeError> {
-    let _guard = inner.sweeping.lock().await;
+async fn sweep(inner: &Arc<Inner>) -> Result<(), RuntimeError> {
     let mut last = Ok(());
     for OwnContainer { id, task } in inner.engine.own_containers(None).await? {
         let held = Arc::clone(inner);
