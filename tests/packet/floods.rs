@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use mesh_abi::addressing::{INGRESS_VNI, reply_mac};
+use mesh_abi::addressing::{INGRESS_VNI, reply_mac, request_mac};
 use mesh_abi::conntrack::{Flow, FlowKey, SECOND, idle_limit};
 use mesh_abi::egress::node_port;
 use mesh_abi::net::Endpoint;
@@ -88,6 +88,33 @@ fn handshakes_complete_during_syn_flood() {
         world.task(interface, &answer).leaves_by(UPLINK, tcp(PUBLISHED, &from, ACK).seq(1001, 1006));
     }
     assert_eq!(world.flows().1, 8, "each connection should be established by its first exchange");
+}
+
+#[test]
+fn handshakes_complete_during_other_floods() {
+    let floods: [fn(&mut World, &str) -> [u32; 4]; 3] = [
+        |world, from| {
+            let request = syn(from, "192.0.2.12:8080").dmac(request_mac(BOB));
+            world.tunnel(INGRESS_VNI, PEER, &request).redirected()
+        },
+        |world, from| world.uplink(&tcp(from, PUBLISHED, ACK)).redirected(),
+        |world, from| world.uplink(&udp(from, PUBLISHED)).redirected(),
+    ];
+    for (kind, send) in ["tunnelled SYN", "ACK", "UDP"].into_iter().zip(floods) {
+        let mut world = World::new();
+        world.publish(8080, 80, TCP, &[ANN, BOB]);
+        world.publish(8080, 80, UDP, &[ANN, BOB]);
+        for number in 0..REQUESTS_CAPACITY {
+            send(&mut world, &format!("{}:1024", Ipv4Addr::from_bits(0x0a63_0001 + number)));
+        }
+        let clients = || (40_000..40_020).map(|port| format!("192.0.2.200:{port}"));
+        let chosen: Vec<_> =
+            clients().map(|from| world.uplink(&syn(&from, PUBLISHED)).redirected()).collect();
+        world.evict_requests();
+        for (from, backend) in clients().zip(chosen) {
+            assert_eq!(world.uplink(&tcp(&from, PUBLISHED, ACK)).redirected(), backend, "{kind} flood");
+        }
+    }
 }
 
 #[test]

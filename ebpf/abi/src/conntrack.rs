@@ -288,20 +288,27 @@ const MAX_SEQUENCE_JUMP: u32 = 1 << 20;
 const PROOF_WINDOW: u32 = 1 << 16;
 
 impl RequestRate {
-    /// Counts a new connection, and returns whether the connection rate is high. At a high rate, a conntrack entry
-    /// could be evicted from its LRU map before the TCP handshake completes.
+    /// Counts a new flow.
     #[inline(always)]
-    pub fn count(&mut self, now: u64) -> bool {
+    pub fn count(&mut self, now: u64) {
         let period = (now >> 32) as u32;
         // Saturate at zero, because another CPU may already have stored a later time in `self.period`.
         let passed = period.saturating_sub(self.period);
         self.period += passed;
         self.opened = (self.opened >> passed.min(31)).saturating_add(1);
+    }
+
+    /// Returns whether the rate is high with one more flow. At a high rate, a conntrack entry could be evicted from its
+    /// LRU map before the TCP handshake completes.
+    #[inline(always)]
+    #[must_use]
+    pub fn is_high(mut self, now: u64) -> bool {
+        self.count(now);
         self.opened > HIGH_RATE_THRESHOLD
     }
 
     /// Records that the `FLOWS` conntrack map had no space for an established flow. For about the next minute,
-    /// [`Self::count`] reports a high connection rate, regardless of the real rate.
+    /// [`Self::is_high`] returns `true`, regardless of the real rate.
     #[inline(always)]
     pub const fn overflow(&mut self, now: u64) {
         let period = (now >> 32) as u32;
@@ -486,16 +493,19 @@ mod tests {
     #[test]
     fn connection_rate_is_high_during_burst_and_decays_afterwards() {
         let mut rate = RequestRate::default();
-        assert!(
-            !(0..10_000).any(|number| rate.count(number * SECOND / 100)),
-            "100 connections per second is not a high rate"
-        );
+        for now in (0..10_000).map(|number| number * SECOND / 100) {
+            assert!(!rate.is_high(now), "100 connections per second is not a high rate");
+            rate.count(now);
+        }
         let mut rate = RequestRate::default();
-        assert_eq!((0..2000).filter(|_| rate.count(100 * SECOND)).count(), 976);
-        assert!(rate.count(90 * SECOND), "an earlier timestamp must not decay the count");
-        assert!(!rate.count(120 * SECOND), "the count should have decayed");
+        for earlier in 0..2000 {
+            assert_eq!(rate.is_high(100 * SECOND), earlier >= 1024);
+            rate.count(100 * SECOND);
+        }
+        assert!(rate.is_high(90 * SECOND), "an earlier timestamp must not decay the count");
+        assert!(!rate.is_high(120 * SECOND), "the count should have decayed");
         rate.overflow(200 * SECOND);
-        assert!(rate.count(250 * SECOND) && !rate.count(270 * SECOND));
+        assert!(rate.is_high(250 * SECOND) && !rate.is_high(270 * SECOND));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use mesh_abi::policy::PingKey;
 
 use crate::conntrack::tables::opening;
 use crate::maps::{
-    ALLOWANCES, ENDPOINTS, EXCESS_ENTRIES, FLOWS_OPENING, FRAGMENTS, PINGS, REQUEST_FLOWS, SHARES,
+    ALLOWANCES, ENDPOINTS, EXCESS_ENTRIES, FLOWS_OPENING, FRAGMENTS, PINGS, REQUEST_FLOWS, REQUEST_RATE, SHARES,
 };
 use crate::packet::Header;
 use crate::packet::skb::{now, random};
@@ -75,6 +75,12 @@ extern "C" fn admit_new_flow(key: *const FlowKey, flow: *const Shared<Flow>) -> 
     // SAFETY: the only caller, `admit_flow`, passes references.
     let (Some(key), Some(flow)) = (unsafe { key.as_ref() }, unsafe { flow.as_ref() }) else { return 1 };
     let Ok(Scratch { excess, .. }) = scratch::get() else { return 1 };
+    // Any flow in the map can evict a handshake, even if it began without a SYN or came through another node.
+    if table_of(flow) == Table::Requests
+        && let Some(rate) = REQUEST_RATE.get(0)
+    {
+        rate.update(|rate| rate.count(flow.get().seen));
+    }
     if !is_excess(excess, table_of(flow), Owner::of(key, &flow.get()), entries_per_flow(flow.get().kind)) {
         return 0;
     }

@@ -40,7 +40,7 @@ impl Balance {
     ///
     /// A SYN is balanced by round robin in two cases:
     ///
-    /// - The rate of new connections is low.
+    /// - The rate of new client flows is low.
     /// - `reopened` is set. The previous backend may not have responded, and a hash would select it again.
     ///
     /// All other packets are balanced by a hash of the flow. A hashed flow keeps its backend even if its conntrack
@@ -54,7 +54,7 @@ impl Balance {
             return Self::RoundRobin;
         }
         match REQUEST_RATE.get(0) {
-            Some(rate) if rate.update(|rate| rate.count(now)) => Self::Hash,
+            Some(rate) if rate.get().is_high(now) => Self::Hash,
             _ => Self::RoundRobin,
         }
     }
