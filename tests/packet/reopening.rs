@@ -8,7 +8,7 @@ use mesh_abi::counter::Path;
 use mesh_abi::map;
 
 use crate::packet::{ACK, FIN, RST, SYN, mac, syn, tcp, udp};
-use crate::world::{ANN_IF, BLUE, BOB, BOB_IF, NODE, PEER, RIA, World, ip, key, request_key};
+use crate::world::{ANN, ANN_IF, BLUE, BOB, BOB_IF, NODE, PEER, RIA, World, ip, key, request_key};
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -185,6 +185,52 @@ fn unanswered_syn_is_sent_to_new_backend_when_retransmitted_after_one_second() {
     let mut world = forwarded(false);
     world.age(1);
     world.uplink(&syn(CLIENT, PUBLISHED)).reaches_task(BOB_IF, syn(CLIENT, BOB_PORT));
+}
+
+#[test]
+fn answered_syn_to_vip_keeps_its_backend_unless_that_is_draining() {
+    let mut world = World::new();
+    world.vip(&[BOB]);
+    goes_to_bob(&mut world);
+    world.task(BOB_IF, &tcp(BOB_PORT, ANN_PORT, SYN | ACK)).redirected();
+    world.vip(&[RIA]);
+    world.age(1);
+    goes_to_bob(&mut world);
+    world.drain(BOB);
+    world.age(1);
+    goes_to_ria(&mut world);
+}
+
+#[test]
+fn late_syn_ack_completes_handshake_on_published_port() {
+    for (old, new) in [(BOB, RIA), (RIA, BOB)] {
+        let mut world = World::new();
+        world.publish(8080, 80, TCP, &[old]);
+        let backend = world.uplink(&syn(CLIENT, PUBLISHED)).redirected();
+        if old == BOB {
+            world.task(BOB_IF, &tcp(BOB_PORT, CLIENT, SYN | ACK)).redirected();
+        } else {
+            let answer = tcp(PUBLISHED, CLIENT, SYN | ACK).dmac(reply_mac(ip(NODE)));
+            world.tunnel(INGRESS_VNI, PEER, &answer).redirected();
+        }
+        world.publish(8080, 80, TCP, &[new]);
+        world.age(1);
+        for packet in [syn(CLIENT, PUBLISHED), tcp(CLIENT, PUBLISHED, ACK)] {
+            assert_eq!(world.uplink(&packet).redirected(), backend);
+        }
+        assert_eq!(world.flows().0, 0, "the flow should be established");
+    }
+}
+
+#[test]
+fn answered_syn_follows_new_choice_of_receiving_node() {
+    let mut world = World::new();
+    world.publish(8080, 80, TCP, &[ANN, BOB]);
+    let request = |backend| syn(CLIENT, "192.0.2.12:8080").dmac(request_mac(backend));
+    world.tunnel(INGRESS_VNI, PEER, &request(BOB)).redirected();
+    world.task(BOB_IF, &tcp(BOB_PORT, CLIENT, SYN | ACK)).redirected();
+    world.age(1);
+    assert_eq!(world.tunnel(INGRESS_VNI, PEER, &request(ANN)).redirected()[1], ANN_IF);
 }
 
 #[test]

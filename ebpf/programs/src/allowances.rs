@@ -10,7 +10,8 @@ use mesh_abi::policy::PingKey;
 
 use crate::conntrack::tables::opening;
 use crate::maps::{
-    ALLOWANCES, ENDPOINTS, EXCESS_ENTRIES, FLOWS_OPENING, FRAGMENTS, PINGS, REQUEST_FLOWS, REQUEST_RATE, SHARES,
+    ALLOWANCES, ENDPOINTS, EXCESS_ENTRIES, FLOWS_OPENING, FRAGMENTS, PINGS, REQUEST_FLOWS, REQUEST_RATE,
+    SHARES,
 };
 use crate::packet::Header;
 use crate::packet::skb::{now, random};

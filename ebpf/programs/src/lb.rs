@@ -10,7 +10,7 @@ pub mod steering;
 pub mod uplinks;
 
 use mesh_abi::balancing::{HASH, ROUND_ROBIN};
-use mesh_abi::conntrack::{Flow, FlowKey, State, UDP};
+use mesh_abi::conntrack::{Flow, FlowKey, STRAY_REPLY, State, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::net::{DRAINING, Endpoint, Frontend};
@@ -22,6 +22,7 @@ use crate::shared::{Lookup, Shared};
 use crate::{conntrack, edges};
 
 const OPENING: u8 = State::Opening as u8;
+const REPLIED: u8 = State::Replied as u8;
 const CLOSING: u8 = State::Closing as u8;
 
 /// The load balancing method to use for a VIP or published port that does not specify its own.
@@ -75,16 +76,20 @@ pub fn select_backend(frontend: &Frontend, key: &FlowKey, balance: Balance) -> O
 /// - The backend no longer exists.
 /// - The backend is draining, and `must_rebalance` returns `true`.
 ///
+/// `is_balancer` is false if another node has chosen the flow's backend, or has chosen one for this packet.
+///
 /// Fails if the backend no longer exists and the packet cannot start a new flow.
 #[inline(always)]
 pub fn backend_of_flow(
     packet: &Packet,
     key: &FlowKey,
     flow: &Shared<Flow>,
+    is_balancer: bool,
     now: u64,
 ) -> Result<Option<&'static Endpoint>, Reject> {
     match endpoint_by_id(flow.get().backend) {
         Some(backend) if flow.get().service != 0 && must_rebalance(packet, flow, backend) => {}
+        Some(backend) if is_balancer && is_answered(packet, flow, backend) => return Ok(Some(backend)),
         Some(backend) if !conntrack::reopens(packet, key, flow, now) => return Ok(Some(backend)),
         None if !packet.can_start_flow() => return Err(Reject::reset(DropReason::BackendGone)),
         _ => {}
@@ -95,6 +100,17 @@ pub fn backend_of_flow(
     }
     conntrack::forget(key, flow);
     Ok(None)
+}
+
+/// Returns whether `packet` repeats a SYN that a serving `backend` has answered. The SYN-ACK or its retransmission may
+/// be on its way to the client, whose ACK any other backend would reset.
+#[inline(always)]
+fn is_answered(packet: &Packet, flow: &Shared<Flow>, backend: &Endpoint) -> bool {
+    flow.get().state == REPLIED
+        && flow.get().flags & STRAY_REPLY == 0
+        && flow.get().service != 0
+        && backend.flags & DRAINING == 0
+        && packet.is_syn()
 }
 
 /// Returns whether a flow must move to another backend because `backend` is draining. A UDP flow moves immediately. A

@@ -88,7 +88,7 @@ fn to_backend(packet: &mut Packet, key: &FlowKey, flow: Option<&Shared<Flow>>) -
     packet.sender = caller.endpoint;
     let (rewrite, backend);
     if let Some(flow) = flow
-        && let Some(known) = lb::backend_of_flow(packet, key, flow, now())?
+        && let Some(known) = lb::backend_of_flow(packet, key, flow, true, now())?
     {
         check_policy(packet, caller, known)?;
         (rewrite, backend) = (flow.get().rewrite, known);

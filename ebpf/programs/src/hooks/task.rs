@@ -200,7 +200,7 @@ fn send_flow(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig
         }
         if kept_addresses::supersedes(packet, flow) || egress::is_rerouted(packet, key, flow)? {
             conntrack::forget(key, flow);
-        } else if let Some(backend) = lb::backend_of_flow(packet, key, flow, now)? {
+        } else if let Some(backend) = lb::backend_of_flow(packet, key, flow, true, now)? {
             let role = Role::of_request(packet, true);
             if flow.get().kind == Kind::Egress as u8 {
                 let to_host = flow.get().rewrite.src == TASK_CLIENT;
