@@ -188,17 +188,25 @@ fn unanswered_syn_is_sent_to_new_backend_when_retransmitted_after_one_second() {
 }
 
 #[test]
-fn answered_syn_to_vip_keeps_its_backend_unless_that_is_draining() {
-    let mut world = World::new();
-    world.vip(&[BOB]);
-    goes_to_bob(&mut world);
-    world.task(BOB_IF, &tcp(BOB_PORT, ANN_PORT, SYN | ACK)).redirected();
-    world.vip(&[RIA]);
-    world.age(1);
-    goes_to_bob(&mut world);
-    world.drain(BOB);
-    world.age(1);
-    goes_to_ria(&mut world);
+fn answered_syn_to_vip_keeps_serving_backend_for_ten_seconds() {
+    for (answer, seconds, drains, stays) in [
+        (SYN | ACK, 1, false, true),
+        (SYN | ACK, 8, false, true),
+        (SYN | ACK, 10, false, false),
+        (SYN | ACK, 1, true, false),
+        (ACK, 1, false, false),
+    ] {
+        let mut world = World::new();
+        world.vip(&[BOB]);
+        goes_to_bob(&mut world);
+        world.task(BOB_IF, &tcp(BOB_PORT, ANN_PORT, answer)).redirected();
+        world.vip(&[RIA]);
+        if drains {
+            world.drain(BOB);
+        }
+        world.age(seconds);
+        if stays { goes_to_bob(&mut world) } else { goes_to_ria(&mut world) }
+    }
 }
 
 #[test]
@@ -229,6 +237,9 @@ fn answered_syn_follows_new_choice_of_receiving_node() {
     let request = |backend| syn(CLIENT, "192.0.2.12:8080").dmac(request_mac(backend));
     world.tunnel(INGRESS_VNI, PEER, &request(BOB)).redirected();
     world.task(BOB_IF, &tcp(BOB_PORT, CLIENT, SYN | ACK)).redirected();
+    world.age(1);
+    world.tunnel(INGRESS_VNI, PEER, &request(BOB)).redirected();
+    world.counted(Path::Reopened, 0);
     world.age(1);
     assert_eq!(world.tunnel(INGRESS_VNI, PEER, &request(ANN)).redirected()[1], ANN_IF);
 }

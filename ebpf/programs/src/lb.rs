@@ -10,7 +10,7 @@ pub mod steering;
 pub mod uplinks;
 
 use mesh_abi::balancing::{HASH, ROUND_ROBIN};
-use mesh_abi::conntrack::{Flow, FlowKey, STRAY_REPLY, State, UDP};
+use mesh_abi::conntrack::{Flow, FlowKey, SECOND, STRAY_REPLY, State, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::net::{DRAINING, Endpoint, Frontend};
@@ -24,6 +24,9 @@ use crate::{conntrack, edges};
 const OPENING: u8 = State::Opening as u8;
 const REPLIED: u8 = State::Replied as u8;
 const CLOSING: u8 = State::Closing as u8;
+/// Seconds for which a handshake keeps a backend that has answered. They cover the SYN-ACK's first three
+/// retransmissions. After that, the backend may be unable to complete the handshake.
+const ANSWER_LIFETIME: u64 = 10;
 
 /// The load balancing method to use for a VIP or published port that does not specify its own.
 #[derive(Clone, Copy)]
@@ -76,7 +79,8 @@ pub fn select_backend(frontend: &Frontend, key: &FlowKey, balance: Balance) -> O
 /// - The backend no longer exists.
 /// - The backend is draining, and `must_rebalance` returns `true`.
 ///
-/// `is_balancer` is false if another node has chosen the flow's backend, or has chosen one for this packet.
+/// A repeated SYN that the backend has answered starts no new connection if `has_same_path` is set. This means that it
+/// entered the cluster at the same node as before, which has not chosen another backend.
 ///
 /// Fails if the backend no longer exists and the packet cannot start a new flow.
 #[inline(always)]
@@ -84,12 +88,14 @@ pub fn backend_of_flow(
     packet: &Packet,
     key: &FlowKey,
     flow: &Shared<Flow>,
-    is_balancer: bool,
+    has_same_path: bool,
     now: u64,
 ) -> Result<Option<&'static Endpoint>, Reject> {
     match endpoint_by_id(flow.get().backend) {
         Some(backend) if flow.get().service != 0 && must_rebalance(packet, flow, backend) => {}
-        Some(backend) if is_balancer && is_answered(packet, flow, backend) => return Ok(Some(backend)),
+        Some(backend) if has_same_path && is_answered(packet, flow, backend, now) => {
+            return Ok(Some(backend));
+        }
         Some(backend) if !conntrack::reopens(packet, key, flow, now) => return Ok(Some(backend)),
         None if !packet.can_start_flow() => return Err(Reject::reset(DropReason::BackendGone)),
         _ => {}
@@ -105,12 +111,13 @@ pub fn backend_of_flow(
 /// Returns whether `packet` repeats a SYN that a serving `backend` has answered. The SYN-ACK or its retransmission may
 /// be on its way to the client, whose ACK any other backend would reset.
 #[inline(always)]
-fn is_answered(packet: &Packet, flow: &Shared<Flow>, backend: &Endpoint) -> bool {
+fn is_answered(packet: &Packet, flow: &Shared<Flow>, backend: &Endpoint, now: u64) -> bool {
     flow.get().state == REPLIED
         && flow.get().flags & STRAY_REPLY == 0
         && flow.get().service != 0
         && backend.flags & DRAINING == 0
         && packet.is_syn()
+        && now / SECOND < u64::from(flow.get().created) + ANSWER_LIFETIME
 }
 
 /// Returns whether a flow must move to another backend because `backend` is draining. A UDP flow moves immediately. A

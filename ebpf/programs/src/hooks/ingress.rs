@@ -166,9 +166,9 @@ pub fn receive(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) ->
         if flow.get().kind == Kind::Published as u8 && is_taken_over(packet, flow, config.data_path_addr) {
             conntrack::forget(&key, flow);
         } else {
-            let is_balancer =
+            let has_same_path =
                 flow.get().kind == Kind::Remote as u8 || flow.get().node == config.data_path_addr;
-            known = lb::backend_of_flow(packet, &key, flow, is_balancer, now)?;
+            known = lb::backend_of_flow(packet, &key, flow, has_same_path, now)?;
         }
         if let Some(backend) = known {
             if backend.ifindex != 0 {
@@ -398,9 +398,10 @@ fn accept(packet: &mut Packet, id: u32, node: Be32, config: &NodeConfig) -> Resu
             return Err(DropReason::TunnelMark.into());
         }
         encryption::check_arrival(packet.skb, flow.get().backend)?;
+        let has_same_path = flow.get().node == node && flow.get().backend == id;
         if is_taken_over(packet, flow, node) {
             conntrack::forget(&key, flow);
-        } else if let Some(backend) = lb::backend_of_flow(packet, &key, flow, false, now)? {
+        } else if let Some(backend) = lb::backend_of_flow(packet, &key, flow, has_same_path, now)? {
             owner_search::follow_client(packet, flow, node)?;
             return follow(packet, &key, flow, backend, Path::IngressIn, now);
         }
