@@ -24,12 +24,20 @@ fn lab(name: &str) -> Lab {
     lab
 }
 
-/// Waits until node `n2` routes requests to the task on node `n3`. Then waits until the number of liveness probes that
-/// `n3` has replied to has grown by more than ten.
+/// Waits until node `n2` routes requests to every node. Then waits until the number of liveness probes that `n3` has
+/// replied to has grown by more than ten.
 fn wait_for_probes(lab: &Lab) {
-    lab.wait("n2 to route requests to the task on n3", || {
+    // A path check that reaches a peer before it knows n2 makes n2 avoid that peer until the next check.
+    lab.wait("n2 to check both paths", || {
+        let paths = lab.api(2, "/mesh/v1/paths");
+        (0..2).all(|peer| paths[peer]["RoundTrip"].as_u64() > Some(0)).then_some(())
+    });
+    lab.wait("n2 to route requests to every node", || {
         let answers = lab.client(|| (0..30).map(|_| whoami(on(2, 8080)).ok()).collect::<Option<Vec<_>>>())?;
-        answers.iter().any(|answer| answer["node"] == "n3").then_some(())
+        ["n1", "n2", "n3"]
+            .iter()
+            .all(|node| answers.iter().any(|answer| answer["node"] == *node))
+            .then_some(())
     });
     if lab.api(2, "/mesh/v1/paths")[0]["EncryptsAll"] == true {
         // The probes travel inside the tunnel, and `n3` would get no requests unless it had replied to them.
@@ -60,6 +68,7 @@ fn wait_n3_down(lab: &Lab) {
 /// Crashes or isolates node `n3`, as `fault` specifies. Meanwhile, a client opens 1,000 connections per second to node
 /// `n2`. Returns the time that `n2` takes to remove the failed node's task from DNS.
 fn lose_n3(lab: &Lab, fault: &str, task: &str) -> Duration {
+    lab.wait("n2 to list every task in DNS", || (resolved_tasks(lab, task) == 3).then_some(()));
     let stop = AtomicBool::new(false);
     let connect = |_| {
         // Use a short timeout, so that a connection routed to the failed node n3 does not delay the following

@@ -114,6 +114,8 @@ impl Trial {
     /// response contains `version`.
     #[track_caller]
     fn assert_serves(&self, version: &str, tasks: &BTreeSet<String>) {
+        // meshctl waits only two seconds for slow nodes.
+        self.lab.wait_converged();
         for to in Self::ports() {
             let seen = self.lab.client(|| {
                 // Send many more requests than there are tasks, so that every task is reached. The test's background
