@@ -105,7 +105,7 @@ shared! {
         pub answered: u32,
     }
 
-    /// Exponentially decaying count of recently opened client connections ([`crate::map::REQUEST_RATE`]).
+    /// Exponentially decaying count of recently opened client flows ([`crate::map::REQUEST_RATE`]).
     pub struct RequestRate: 8 {
         /// Time at which the connection count `opened` was last updated. The value is `CLOCK_MONOTONIC` time in units
         /// of 2³² ns (4.3 s).
@@ -424,7 +424,7 @@ pub const UDP: u8 = 17;
 pub const SECOND: u64 = 1_000_000_000;
 
 /// Minimum idle time, in nanoseconds, after which a retransmitted SYN triggers a new backend selection. This applies
-/// only to flows whose TCP handshake is incomplete.
+/// only to flows whose TCP handshake is incomplete. A backend that has answered is kept for longer.
 pub const REOPEN_AFTER: u64 = SECOND;
 
 /// Returns the idle timeout of a flow in nanoseconds. A flow has one conntrack entry per direction. Its idle time is
