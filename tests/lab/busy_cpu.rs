@@ -19,8 +19,8 @@ const MANAGERS: u8 = 3;
 /// Maximum time from killing the leader to the next acknowledged write. Only `make test-full` checks it.
 const MAX_FAILOVER: Duration = Duration::from_millis(1500);
 
-/// Timeout for all tasks to start.
-const START_TIMEOUT: Duration = Duration::from_mins(15);
+/// Timeout for all tasks to start. On two cores, the lab's single Docker Engine needs about 17 minutes for 1,000.
+const START_TIMEOUT: Duration = Duration::from_mins(45);
 
 /// Under `make test-full`, this test starts 1,000 tasks on 20 nodes in each of five rounds. To saturate the CPU, limit
 /// the test to two cores, for example with `taskset -c 0,1`.
