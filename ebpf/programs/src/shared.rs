@@ -44,11 +44,10 @@ impl<T: Copy> Shared<T> {
 
     /// Calls `change` on a copy of the value, and writes the whole copy back.
     #[inline(always)]
-    pub fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> R {
+    pub fn update(&self, change: impl FnOnce(&mut T)) {
         let mut value = self.get();
-        let result = change(&mut value);
+        change(&mut value);
         self.set(value);
-        result
     }
 
     #[inline(always)]
