@@ -103,19 +103,30 @@ pub async fn stop(
         None => None,
     };
     let mut stopping = pin!(runtime.stop(task));
-    let (code, how) = if let Ok(code) = timeout(grace_period.saturating_sub(KILL_LEAD), &mut stopping).await {
-        (code?, "before it had shut down".to_owned())
-    } else {
-        let count = async {
-            let (netns, seen) = before?;
-            run_in(netns, move || Ok(seen.recount()?.established.len())).await.ok()
+    let (code, how) =
+        if let Some(code) = poll_for(grace_period.saturating_sub(KILL_LEAD), &mut stopping).await {
+            (code?, "before it had shut down".to_owned())
+        } else {
+            let count = async {
+                let (netns, seen) = before?;
+                run_in(netns, move || Ok(seen.recount()?.established.len())).await.ok()
+            };
+            let open = count
+                .await
+                .map(|count| format!(" with {count} open connection{}", if count == 1 { "" } else { "s" }));
+            (stopping.await?, format!("after the grace period{}", open.unwrap_or_default()))
         };
-        let open = count
-            .await
-            .map(|count| format!(" with {count} open connection{}", if count == 1 { "" } else { "s" }));
-        (stopping.await?, format!("after the grace period{}", open.unwrap_or_default()))
-    };
     Ok((code, (code == Some(KILLED)).then(|| format!("killed {how}"))))
+}
+
+/// Polls `future` for up to `limit`. Unlike [`timeout`], it does not poll `future` again if this thread wakes up late.
+/// That poll would kill a stopping task before its connections are counted.
+async fn poll_for<F: Future>(limit: Duration, future: F) -> Option<F::Output> {
+    tokio::select! {
+        biased;
+        () = sleep(limit) => None,
+        output = future => Some(output),
+    }
 }
 
 /// Resets the inbound connections of a withdrawn canary, so that connection pools move to the old version. Spares the
@@ -165,6 +176,18 @@ async fn read_connections(runtime: &dyn Runtime, task: &TaskId) -> Option<Connec
             None
         }
         Err(_) => Some(Connections::default()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn late_wakeup_does_not_reach_the_kill() {
+        let (polled, ()) =
+            tokio::join!(poll_for(KILL_LEAD, sleep(KILL_LEAD * 2)), tokio::time::advance(KILL_LEAD * 3));
+        assert_eq!(polled, None);
     }
 }
 
