@@ -95,12 +95,13 @@ fn mode_progress(
     if replicas.is_none_or(|replicas| live >= replicas) {
         slots.retain(|(_, node), slot| slot.is_live() || service.eligible_nodes.iter().any(|id| id == node));
     }
-    // Every eligible node gets a task, but only an update is certain to replace one that has ended.
-    let ended = state.ended_nodes();
-    for node in
-        service.eligible_nodes.iter().filter(|node| update.is_active || !ended.contains(node.as_str()))
-    {
-        slots.entry((0, node)).or_default();
+    if replicas.is_none() {
+        // Every eligible node gets a task, but only an update is certain to replace one that has ended.
+        let ended = state.ended_nodes();
+        let needs_task = |node: &&String| update.is_active || !ended.contains(node.as_str());
+        for node in service.eligible_nodes.iter().filter(needs_task) {
+            slots.entry((0, node)).or_default();
+        }
     }
     let monitor = service.spec.update_config.as_ref().map(|config| config.monitor);
     let monitor = monitor.and_then(|nanos| u64::try_from(nanos).ok()).map(Duration::from_nanos);
