@@ -22,7 +22,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
+use tokio::time::{Instant, interval, sleep, sleep_until, timeout};
 
 use crate::answer::{Answer, Identity};
 use crate::body::Content;
@@ -285,9 +285,7 @@ async fn close(mut stream: TcpStream) {
 fn ticks(seconds: &str, every: &str) -> Response<Content> {
     match (duration(seconds), duration(every)) {
         (Ok(length), Ok(every)) if !every.is_zero() => {
-            let mut interval = interval(every);
-            interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            let until = Instant::now() + length;
+            let (interval, until) = (interval(every), Instant::now() + length);
             plain(StatusCode::OK, Content::Ticks { interval, until, count: 0 })
         }
         _ => bad_request(
