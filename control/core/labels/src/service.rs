@@ -23,7 +23,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
         since: 1,
         parse: |value| value.choice(&METHODS).map(Some) => "`rr`, `maglev`, `least`",
         default: None
-            => "Round robin. Published ports hash UDP flows, and hash TCP connections above about 100 per second",
+            => "Round robin. Published ports hash UDP, and also TCP above about 100 new client flows per second",
         if_invalid: None => "the default",
     }
 
