@@ -2,6 +2,7 @@
 //! directory, socket and cgroup. Its networking is disabled, and it stops with the lab.
 
 use std::fs;
+use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
@@ -20,13 +21,13 @@ use crate::process::{self, process_stat};
 /// The `--runtime` value that requires a Docker Engine.
 pub const RUNTIME: &str = "docker";
 
-/// Timeout for dockerd to listen on its socket.
+/// Timeout for dockerd to respond on its socket.
 const START_DEADLINE: Duration = Duration::from_mins(1);
 
 /// Timeout for dockerd and containerd to exit after `SIGKILL`.
 const KILL_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Starts dockerd and waits until it listens. If it exits or times out, the error contains the last line of its log.
+/// Starts dockerd and waits until it responds. If it exits or times out, the error contains the last line of its log.
 pub fn start(layout: &Layout) -> Result<(), LabError> {
     let run = layout.engine_run();
     fs::create_dir_all(&run).map_err(LabError::file("create", &run))?;
@@ -40,16 +41,25 @@ pub fn start(layout: &Layout) -> Result<(), LabError> {
     let mut dockerd = process::start(&mut command, log)?;
     cgroup::add(&layout.cgroup().join("engine"), dockerd.id())?;
     let deadline = Instant::now() + START_DEADLINE;
-    while UnixStream::connect(layout.engine_socket()).is_err() {
+    while ping(layout).is_err() {
         let ended = dockerd.try_wait().is_ok_and(|ended| ended.is_some());
         if ended || Instant::now() > deadline {
             let log = fs::read_to_string(&log_path).unwrap_or_default();
-            let message = log.lines().last().unwrap_or("did not start listening on its socket").to_owned();
+            let message = log.lines().last().unwrap_or("did not respond on its socket").to_owned();
             return Err(LabError::Step { step: "dockerd".to_owned(), message });
         }
         thread::sleep(Duration::from_millis(20));
     }
     Ok(())
+}
+
+/// Requests `/_ping` from the lab's dockerd, which accepts connections seconds before it serves them. Fails if nothing
+/// listens on the socket, or if dockerd does not respond within a second.
+pub fn ping(layout: &Layout) -> io::Result<()> {
+    let mut socket = UnixStream::connect(layout.engine_socket())?;
+    socket.set_read_timeout(Some(Duration::from_secs(1)))?;
+    socket.write_all(b"GET /_ping HTTP/1.0\r\n\r\n")?;
+    socket.read_exact(&mut [0])
 }
 
 /// Sends `SIGKILL` to dockerd and waits until it and its containerd have exited.
