@@ -9,7 +9,7 @@ use mesh_dataplane::desired::{Proxied, REQUEST_PROXY_PORT};
 use mesh_dataplane::netns::Netns;
 use mesh_policy::Label;
 
-use crate::traffic::{EchoConnection, tcp, tcp_bound, tcp_server};
+use crate::traffic::{EchoConnection, tcp, tcp_bound, tcp_from, tcp_server};
 use crate::world::{TARGET, VIP, World};
 
 async fn cluster(backend: u32) -> World {
@@ -95,7 +95,11 @@ async fn proxied_connections_appear_as_callers_own_until_revoked() {
 
     world.set_policy(2, Label::Allow, "none");
     steer(&mut world).await;
-    assert!(open.iter_mut().all(|it| it.echo(1).unwrap_err().kind() == ErrorKind::ConnectionReset));
-    assert_eq!(call(&world).map(drop).unwrap_err().kind(), ErrorKind::ConnectionRefused);
-    assert_eq!(readers[1].read(Instant::now()).unwrap()[0].counts.denied, 1);
+    assert_eq!(open.map(|mut it| it.echo(1).unwrap_err().kind()), [ErrorKind::ConnectionReset; 2]);
+    // An ephemeral port could be that of the revoked connection, whose entry makes the first node deny the SYN.
+    let refused = tcp_from(&world.task(1).netns, 1000, (VIP, TARGET));
+    assert_eq!(refused.map(drop).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    let denied =
+        readers.map(|mut it| it.read(Instant::now()).unwrap().iter().map(|it| it.counts.denied).sum::<u64>());
+    assert_eq!(denied, [0, 1]);
 }

@@ -84,9 +84,11 @@ impl EchoConnection {
         std::thread::scope(|scope| {
             let writing = scope.spawn(|| writer.write_all(&sent));
             let mut received = vec![0; bytes];
-            self.read_exact(&mut received)?;
-            writing.join().unwrap()?;
-            Ok(received == sent)
+            match (self.read_exact(&mut received), writing.join().unwrap()) {
+                // A socket reports a reset only once. If the writer gets it, the reader sees the end of the stream.
+                (Err(read), Err(write)) if read.kind() == ErrorKind::UnexpectedEof => Err(write),
+                (read, write) => read.and(write).map(|()| received == sent),
+            }
         })
     }
 }

@@ -467,6 +467,7 @@ fn egress_to_allowed_name_works_immediately_after_dns_answer() {
     first.write_all(b"x").and_then(|()| accepted.read_exact(&mut [0])).unwrap();
     lab.must("service update --allow-egress-rm *.example.org app");
     lab.wait_converged();
-    first.write_all(b"x").unwrap();
-    assert_eq!(first.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    // A delayed ACK can trigger the reset before the write does.
+    let revoked = first.write_all(b"x").and_then(|()| first.read(&mut [0]));
+    assert_eq!(revoked.unwrap_err().kind(), ErrorKind::ConnectionReset);
 }

@@ -27,10 +27,10 @@ impl Session {
     }
 
     /// Connects to the local port of `port-forward`.
-    fn connect(&self) -> TcpStream {
-        let stream = TcpStream::connect(self.first_line.split(' ').nth(2).unwrap()).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        stream
+    fn connect(&self) -> std::io::Result<TcpStream> {
+        let stream = TcpStream::connect(self.first_line.split(' ').nth(2).unwrap())?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        Ok(stream)
     }
 
     /// Opens a connection to port 7000 of the service `web`, and returns the client's end and the task's end.
@@ -38,7 +38,8 @@ impl Session {
         let task = &lab.running("web")[0];
         let listener = lab.inside_task(task.node, &task.id, || TcpListener::bind("127.0.0.1:7000").unwrap());
         listener.set_nonblocking(true).unwrap();
-        let ends = [self.connect(), lab.wait("the forwarded connection", || listener.accept().ok()).0];
+        let ends =
+            [self.connect().unwrap(), lab.wait("the forwarded connection", || listener.accept().ok()).0];
         ends[1].set_read_timeout(Some(TIMEOUT)).unwrap();
         ends
     }
@@ -73,7 +74,9 @@ fn port_forward_follows_replaced_task() {
     let lab = Lab::with_managers("forward", 3, 2);
     lab.must("service create -q --name web --constraint node.hostname==n3 mesh/whoami:1");
     let session = Session::start(&mut meshctl_on(&lab, 2, "port-forward web 0:7000"));
-    assert_eq!(session.connect().read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    // The reset can arrive before `connect` returns.
+    let refused = session.connect().and_then(|mut stream| stream.read(&mut [0]));
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::ConnectionReset);
     session.assert_forwards(&lab);
     lab.must("service update -q --constraint-rm node.hostname==n3 --constraint-add node.hostname==n2 web");
     session.assert_forwards(&lab);
