@@ -138,6 +138,8 @@ async fn maglev_remaps_few_flows_on_backend_removal() {
 async fn least_connections_prefers_less_loaded_backend() {
     let mut world = world(3, Balancing { method: Some(Method::LeastConnections), affinity: false }).await;
     set_backends(&mut world, [1, 2]).await;
+    // Stop the garbage collector, whose periodic recount can overwrite the programs' counts with older ones.
+    world.nodes[0].dataplane = None;
     let (kept, mut closed): (Vec<_>, Vec<_>) = connect(&world, world.nodes[0].address, 40)
         .into_iter()
         .partition(|connection| connection.name == "1");

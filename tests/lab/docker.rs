@@ -163,9 +163,8 @@ fn build_and_run() {
         "docker -H {host} run --rm -it --network app shell:1 /bin/sh -c 'test -t 0 && echo at a terminal'"
     );
     let ran = terminal::run(at_terminal(&line), None);
-    // Check only the end of the output. The `script` program, which provides the terminal, sends an end-of-input
-    // character that may be echoed first.
-    assert!(ran.code == Some(0) && ran.lines.concat().ends_with("at a terminal"), "{ran:?}");
+    // The `script` program, which provides the terminal, sends an end-of-input character that is echoed at any time.
+    assert!(ran.code == Some(0) && ran.lines.concat().contains("at a terminal"), "{ran:?}");
 
     lab.ctl(&["service", "create", "--name", "web", "mesh/whoami:1"]).ok();
     let run = ["run", "-d", "-i", "--network", "none"];

@@ -3,10 +3,10 @@
 
 use std::cell::RefCell;
 use std::io::Write;
-use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -62,6 +62,8 @@ pub struct Lab {
     layout: Layout,
     /// The Docker Engine started by `start_default_engine`, if any.
     engine: Mutex<Option<Child>>,
+    /// Whether the test has called [`Self::fault`], after which nodes may lag on purpose.
+    has_had_fault: AtomicBool,
     _reaper: KillOnDrop,
     _turn: MutexGuard<'static, ()>,
 }
@@ -216,7 +218,13 @@ impl Lab {
         );
         let turn = lock_labs();
         let name: LabName = format!("{name}-{}", std::process::id()).parse().unwrap();
-        Self { _reaper: start_reaper(&name), layout: Layout { name }, engine: Mutex::default(), _turn: turn }
+        Self {
+            _reaper: start_reaper(&name),
+            layout: Layout { name },
+            engine: Mutex::default(),
+            has_had_fault: AtomicBool::new(false),
+            _turn: turn,
+        }
     }
 
     /// Runs a bash script in `dir`, and stops at the first command that fails. meshctl connects to node n1.
@@ -267,7 +275,7 @@ impl Lab {
             .spawn()
             .unwrap();
         *self.engine.lock().unwrap() = Some(child);
-        self.wait("the Docker Engine to listen", || UnixStream::connect(self.layout.engine_socket()).ok());
+        self.wait("the Docker Engine to respond", || mesh_lab::ping_engine(&self.layout).ok());
     }
 
     /// Returns the path of the lab's cgroup, relative to the cgroup root.
@@ -276,6 +284,7 @@ impl Lab {
     }
 
     pub fn fault(&self, arguments: &[&str]) {
+        self.has_had_fault.store(true, Ordering::Relaxed);
         self.lab(&[&["fault"], arguments].concat()).ok();
     }
 
@@ -291,9 +300,15 @@ impl Lab {
         self.ctl(&line.split_whitespace().collect::<Vec<_>>()).ok()
     }
 
+    /// Runs meshctl against `node`. meshctl waits only two seconds for slow nodes and then prints a warning. In a lab
+    /// without faults, this method then waits up to ten more seconds for them.
     pub fn ctl_on(&self, node: u8, arguments: &[&str]) -> CmdOutput {
         let host = format!("unix://{}", self.socket(node).display());
-        meshctl(&[&["-H", &host], arguments].concat())
+        let ran = meshctl(&[&["-H", &host], arguments].concat());
+        if ran.stderr.contains("not every node has applied") && !self.has_had_fault.load(Ordering::Relaxed) {
+            call(&self.socket(node), "GET", "/mesh/v1/convergence?timeout=10s", None, TIMEOUT);
+        }
+        ran
     }
 
     pub fn socket(&self, node: u8) -> PathBuf {

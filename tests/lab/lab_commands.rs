@@ -27,5 +27,5 @@ fn lab_node_can_be_added_but_cannot_be_wiped_while_running() {
     let nodes = lab.cluster("/nodes");
     let managers = nodes.as_array().unwrap().iter().filter(|node| node["ManagerStatus"]["Addr"].is_string());
     assert_eq!(managers.count(), 2);
-    assert!(managers_ready(&lab, 1), "n1 should be reachable and see a leader");
+    lab.wait("n1 to be reachable and see a leader", || managers_ready(&lab, 1).then_some(()));
 }

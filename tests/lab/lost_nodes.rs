@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use crate::dns_client::addresses;
 use crate::failover::StopOnDrop;
-use crate::harness::{Lab, count, number};
+use crate::harness::{Lab, TIMEOUT, count, number};
 use crate::ingress::{on, task_ids};
-use crate::traffic::{IO_TIMEOUT, paced, request, responders, whoami};
+use crate::traffic::{IO_TIMEOUT, paced, parse, request, responders, whoami};
 
 /// Starts three nodes with one task each, and waits until the nodes are exchanging liveness probes.
 fn lab(name: &str) -> Lab {
@@ -90,7 +90,14 @@ fn lose_n3(lab: &Lab, fault: &str, task: &str) -> Duration {
         // balancer, because a node updates its load balancer before its DNS records.
         lab.wait("n2 to remove n3's task from DNS", || (resolved_tasks(lab, task) == 2).then_some(()));
         let took = begun.elapsed();
-        assert_eq!(lab.client(|| responders(60, || whoami(on(2, 8080)))).len(), 2);
+        // A connection to n3 would time out while connecting. The response can take longer, because the request queues
+        // behind the other client's connections.
+        let send = || {
+            let mut stream = TcpStream::connect_timeout(&on(2, 8080).into(), IO_TIMEOUT)?;
+            stream.set_read_timeout(Some(TIMEOUT))?;
+            request(&mut stream, on(2, 8080), "/").map(|body| parse(&body))
+        };
+        assert_eq!(lab.client(|| responders(60, send)).len(), 2);
         took
     })
 }

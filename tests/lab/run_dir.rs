@@ -18,7 +18,11 @@ fn open_to_others(directory: &Path, found: &mut Vec<(PathBuf, u32)>) {
     let device = fs::metadata(directory).unwrap().dev();
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
-        let file = fs::symlink_metadata(&path).unwrap();
+        let file = match fs::symlink_metadata(&path) {
+            // meshd has renamed a temporary file.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+            file => file.unwrap(),
+        };
         // Skip files on other file systems. Also skip the `mesh/lab` directory, because the test harness creates it
         // before meshd starts.
         if file.dev() != device || path.ends_with("mesh/lab") {

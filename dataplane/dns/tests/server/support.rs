@@ -1,6 +1,6 @@
 //! Test helpers: a fixture for the server process, DNS clients and fake upstream resolvers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -245,10 +245,14 @@ impl Upstream {
     }
 
     async fn answer_udp(socket: tokio::net::UdpSocket, behaviour: Behaviour, count: Arc<AtomicUsize>) {
-        let mut buffer = [0; 4096];
+        let (mut buffer, mut seen) = ([0; 4096], HashSet::new());
         while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
-            count.fetch_add(1, Ordering::SeqCst);
-            if let Some(answer) = behaviour(&Message::from_vec(&buffer[..length]).unwrap(), false) {
+            let question = Message::from_vec(&buffer[..length]).unwrap();
+            let is_probe = question.queries.first().is_some_and(|query| query.name.is_root());
+            if !is_probe && seen.insert(buffer[..length].to_vec()) {
+                count.fetch_add(1, Ordering::SeqCst);
+            }
+            if let Some(answer) = behaviour(&question, false) {
                 socket.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
             }
         }
@@ -267,7 +271,8 @@ impl Upstream {
         }
     }
 
-    /// Returns the numbers of queries received over UDP and over TCP.
+    /// Returns the numbers of queries received over UDP and over TCP. Retransmissions and probes do not count, because
+    /// they depend on how soon the test's thread gets to respond.
     pub fn count(&self) -> (usize, usize) {
         (self.udp.load(Ordering::SeqCst), self.tcp.load(Ordering::SeqCst))
     }
