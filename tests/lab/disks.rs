@@ -355,7 +355,8 @@ fn check_single_manager_fault(trial: &Trial<'_>, fault: Fault, round: usize) {
         assert!(down.iter().all(is_allowed), "{fault:?}: {down:?}");
         thread::sleep(Duration::from_millis(200));
     }
-    let outcome = write(last + 1, TIMEOUT);
+    // The manager knows of the fault, so it must refuse sooner than the five seconds in which it detects a stall.
+    let outcome = write(last + 1, Duration::from_secs(4));
     trial.disks.repair(1, fault);
     assert!(is_refused(&outcome), "{fault:?}: {outcome:?}");
     let wait = next_write(&socket, &format!("after-{fault:?}{round}"));

@@ -306,7 +306,8 @@ impl Lab {
         let host = format!("unix://{}", self.socket(node).display());
         let ran = meshctl(&[&["-H", &host], arguments].concat());
         if ran.stderr.contains("not every node has applied") && !self.has_had_fault.load(Ordering::Relaxed) {
-            call(&self.socket(node), "GET", "/mesh/v1/convergence?timeout=10s", None, TIMEOUT);
+            let status = call(&self.socket(node), "GET", "/mesh/v1/convergence?timeout=10s", None, TIMEOUT);
+            println!("waited for slow nodes after {arguments:?}: {status:?}");
         }
         ran
     }

@@ -17,11 +17,11 @@ pub enum Content {
     Text(Bytes),
     /// A body that is filled with the letter "x". The value is the number of bytes left to send.
     Filler(u64),
-    /// A body that streams numbered lines at a fixed interval until a deadline.
+    /// A body that streams numbered lines at a fixed interval. Overdue lines are sent at once, so none is lost.
     Ticks {
         /// The timer that ticks whenever the next line of the HTTP body is due.
         interval: Interval,
-        /// The time at which the stream ends.
+        /// The time from which no further line is due.
         until: Instant,
         /// Number of lines sent so far.
         count: u64,

@@ -245,11 +245,13 @@ impl Upstream {
     }
 
     async fn answer_udp(socket: tokio::net::UdpSocket, behaviour: Behaviour, count: Arc<AtomicUsize>) {
-        let (mut buffer, mut seen) = ([0; 4096], HashSet::new());
+        let (mut buffer, mut seen, mut has_been_late) = ([0; 4096], HashSet::new(), false);
         while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
             let question = Message::from_vec(&buffer[..length]).unwrap();
             let is_probe = question.queries.first().is_some_and(|query| query.name.is_root());
-            if !is_probe && seen.insert(buffer[..length].to_vec()) {
+            if !seen.insert(buffer[..length].to_vec()) {
+                has_been_late = true;
+            } else if !(is_probe && has_been_late) {
                 count.fetch_add(1, Ordering::SeqCst);
             }
             if let Some(answer) = behaviour(&question, false) {
@@ -271,8 +273,8 @@ impl Upstream {
         }
     }
 
-    /// Returns the numbers of queries received over UDP and over TCP. Retransmissions and probes do not count, because
-    /// they depend on how soon the test's thread gets to respond.
+    /// Returns the numbers of queries received over UDP and over TCP. Retransmissions and the probes after them do not
+    /// count, because they depend on how soon the test's thread gets to respond.
     pub fn count(&self) -> (usize, usize) {
         (self.udp.load(Ordering::SeqCst), self.tcp.load(Ordering::SeqCst))
     }
