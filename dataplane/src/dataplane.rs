@@ -270,7 +270,7 @@ impl Dataplane {
     }
 
     /// Subscribes to the liveness probe results for the nodes in [`DesiredState::probed`]. The dataplane only collects
-    /// the results. The agent acts on them (`control/node/agent/src/reachability.rs`).
+    /// the results. The agent acts on them (`control/node/agent/src/network/reachability.rs`).
     pub fn probe_results(&self) -> watch::Receiver<ProbeResults> {
         self.probes.results.clone()
     }

@@ -1,6 +1,6 @@
 //! The desired state of a node's network, which is the input to [`crate::Dataplane::apply`].
 //!
-//! The agent builds the state from its assignments (`control/node/agent/src/desired_network.rs`).
+//! The agent builds the state from its assignments (`control/node/agent/src/network/desired_network.rs`).
 //! `meshd dataplane apply` and the tests read it from a JSON file. For example, `dataplane/src/plan/golden/web.json`
 //! describes a service with a VIP, a published port, one local task and one remote task.
 //!

@@ -2,7 +2,7 @@
 //! tasks. A peer with an unproven address is also probed until its first reply, which is the proof.
 //!
 //! Probing runs on a dedicated thread and does not involve the managers. The agent acts on the results in
-//! `control/node/agent/src/reachability.rs`.
+//! `control/node/agent/src/network/reachability.rs`.
 
 mod detector;
 

@@ -4,15 +4,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::future::join_all;
 use mesh_agent::agent;
-use mesh_agent::encryption::{self, Encryption, KeyRingFile};
 use mesh_agent::handle::{AgentHandle, Inbox, channel};
-use mesh_agent::image_fetcher::ImageFetcher;
-use mesh_agent::image_gc::{FetchedImages, ImageCollector};
+use mesh_agent::helpers::encryption::{self, Encryption, KeyRingFile};
+use mesh_agent::host::image_gc::{FetchedImages, ImageCollector};
+use mesh_agent::host::pressure::PressureMonitor;
+use mesh_agent::host::volume_reporter;
 use mesh_agent::network::{Network, dns_socket, remove_dns_table, stop_dns_server};
-use mesh_agent::pressure::PressureMonitor;
 use mesh_agent::saved_state::{SavedState, SavedStateFile};
 use mesh_agent::session::{self, CloseReason, SessionSettings, SessionState};
-use mesh_agent::volume_reporter;
+use mesh_agent::tasks::image_fetcher::ImageFetcher;
 use mesh_api_server::engine::{Attachments, Engine};
 use mesh_api_server::observe::traffic::proxies::ProxyReader;
 use mesh_api_server::observe::traffic::recorder::TrafficRecorder;
@@ -266,7 +266,7 @@ impl ActiveNode {
         self.network.encryption.clone()
     }
 
-    pub fn request_proxy(&self) -> &mesh_agent::request_proxy::RequestProxy {
+    pub fn request_proxy(&self) -> &mesh_agent::helpers::request_proxy::RequestProxy {
         &self.network.request_proxy
     }
 
@@ -458,7 +458,7 @@ async fn start_agent(
     essential::spawn("XDP label", config.describer.clone().follow_xdp(dataplane.xdp_status().await));
     essential::spawn(
         "reachability reports",
-        mesh_agent::reachability::follow(dataplane.probe_results(), inbox.events()),
+        mesh_agent::network::reachability::follow(dataplane.probe_results(), inbox.events()),
     );
     let file = SavedStateFile::new(state.view());
     let (images, fetched) =

@@ -5,7 +5,7 @@
 
 use std::net::Ipv4Addr;
 
-use mesh_agent::node_description::Describer;
+use mesh_agent::host::node_description::Describer;
 use mesh_agent::session::NodeAddresses;
 use tokio::sync::watch;
 

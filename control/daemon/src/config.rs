@@ -9,9 +9,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mesh_agent::generic_resources;
-use mesh_agent::image_gc::GcPolicy;
-use mesh_agent::node_description::Describer;
+use mesh_agent::host::generic_resources;
+use mesh_agent::host::image_gc::GcPolicy;
+use mesh_agent::host::node_description::Describer;
 use mesh_api::user::TLS_PORT;
 use mesh_api_server::backend::RuntimeChoice;
 use mesh_api_server::tls::is_server_name;

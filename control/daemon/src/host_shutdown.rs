@@ -9,8 +9,8 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mesh_agent::encryption;
 use mesh_agent::handle::Event;
+use mesh_agent::helpers::encryption;
 use mesh_agent::network::{dns_socket, stop_dns_server};
 use mesh_agent::saved_state::SavedStateFile;
 use mesh_agent::session::SessionState;

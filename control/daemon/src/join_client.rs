@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_agent::node_description::{self, Describer};
+use mesh_agent::host::node_description::{self, Describer};
 use mesh_core::spec::Availability;
 use mesh_core::version::VersionRange;
 use mesh_identity::tls::{NodeIdentity, joiner_config};

@@ -4,10 +4,10 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use mesh_agent::facts::NodeFacts;
 use mesh_agent::handle::Event;
-use mesh_agent::node_description::hostname;
-use mesh_agent::resolver_config::ResolverConfig;
+use mesh_agent::host::node_description::hostname;
+use mesh_agent::host::resolver_config::ResolverConfig;
+use mesh_agent::network::facts::NodeFacts;
 use mesh_dataplane::netlink::{Netlink, NetlinkError};
 use mesh_dataplane::netns::Netns;
 use mesh_dataplane::uplinks::{self, Uplinks};

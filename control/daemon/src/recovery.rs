@@ -6,7 +6,7 @@
 
 use std::fmt::Display;
 
-use mesh_agent::node_description::hostname;
+use mesh_agent::host::node_description::hostname;
 use mesh_core::spec::Role;
 use mesh_identity::IdentityError;
 use mesh_identity::files::FileError;

@@ -10,7 +10,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use mesh_agent::encryption;
+use mesh_agent::helpers::encryption;
 use mesh_agent::network::{dns_socket, stop_dns_server};
 use mesh_archive::tree;
 use mesh_core::id::TaskId;

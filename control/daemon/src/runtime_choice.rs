@@ -5,7 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mesh_agent::node_description::Describer;
+use mesh_agent::host::node_description::Describer;
 use mesh_api_server::backend::RuntimeChoice;
 use mesh_core::runtime_support::RuntimeSupport;
 use mesh_process::essential;

@@ -114,7 +114,7 @@ impl JoinAddresses {
         Self { remotes: others.take(Self::MAX).cloned().collect(), resolved: Vec::new() }
     }
 
-    /// Returns the value of [`mesh_agent::facts::NodeFacts::manager_addresses`].
+    /// Returns the value of [`mesh_agent::network::facts::NodeFacts::manager_addresses`].
     pub fn ips(&self) -> BTreeSet<IpAddr> {
         self.resolved.iter().map(SocketAddr::ip).take(Self::MAX).collect()
     }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use mesh_agent::agent;
 use mesh_agent::handle::{AgentHandle, Event, channel};
-use mesh_agent::image_fetcher::ImageFetcher;
 use mesh_agent::saved_state::SavedStateFile;
+use mesh_agent::tasks::image_fetcher::ImageFetcher;
 use mesh_core::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate};
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::{Health, Task, TaskDeparture, TaskState, TaskStatus};

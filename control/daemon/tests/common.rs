@@ -11,10 +11,10 @@ use std::time::{Duration, SystemTime};
 
 use fakes::{FakeNetwork, FakeRuntime};
 use mesh_agent::agent;
-use mesh_agent::facts::NodeFacts;
 use mesh_agent::handle::channel;
-use mesh_agent::node_description::Describer;
-use mesh_agent::resolver_config::ResolverConfig;
+use mesh_agent::host::node_description::Describer;
+use mesh_agent::host::resolver_config::ResolverConfig;
+use mesh_agent::network::facts::NodeFacts;
 use mesh_agent::saved_state::SavedStateFile;
 use mesh_agent::session::{self, CloseReason, NodeAddresses, SessionSettings, SessionState};
 use mesh_api_server::remote_api::RemoteApi;

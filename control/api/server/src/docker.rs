@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use mesh_agent::image_gc::FetchedImages;
+use mesh_agent::host::image_gc::FetchedImages;
 use mesh_api::engine::system::MapUsage;
 use mesh_core::id::TaskId;
 use mesh_core::object::{Health, NodeDescription};

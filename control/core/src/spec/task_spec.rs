@@ -46,7 +46,7 @@ impl TaskSpec {
 
 /// The container that a task runs.
 ///
-/// `control/api/convert/src/container.rs` builds it from an API request, and `control/node/agent/src/launch.rs` passes
+/// `control/api/convert/src/container.rs` builds it from an API request, and `control/node/agent/src/tasks/launch.rs` passes
 /// it to the runtime.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ContainerSpec {

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
-use mesh_agent::image_gc::FetchedImages;
-use mesh_agent::node_description::hostname;
-use mesh_agent::request_proxy::bypass_advice;
+use mesh_agent::helpers::request_proxy::bypass_advice;
+use mesh_agent::host::image_gc::FetchedImages;
+use mesh_agent::host::node_description::hostname;
 use mesh_api::engine::system::MapUsage;
 use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, PeerPath, Vip};
 use mesh_api_server::backend::{

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mesh_agent::node_description::hostname;
+use mesh_agent::host::node_description::hostname;
 use mesh_agent::session::SessionState;
 use mesh_api_server::backend::{JoinTokens, LocalState, NodeInfo};
 use mesh_core::spec::Role;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_agent::node_description::hostname;
+use mesh_agent::host::node_description::hostname;
 use mesh_core::command::Refusal;
 use mesh_core::object::CopyState;
 use mesh_core::spec::Role;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use mesh_agent::node_description::hostname;
+use mesh_agent::host::node_description::hostname;
 use mesh_api_server::backend::RestoreRequest;
 use mesh_core::command::restore_cluster;
 use mesh_core::id::NodeId;

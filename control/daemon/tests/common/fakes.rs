@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::StreamExt;
-use mesh_agent::node_network::{DesiredNetwork, NetworkError, NodeNetwork};
+use mesh_agent::network::node_network::{DesiredNetwork, NetworkError, NodeNetwork};
 use mesh_core::id::TaskId;
 use mesh_core::time::Timestamp;
 use mesh_dataplane::desired::Location;

@@ -9,8 +9,8 @@ use async_trait::async_trait;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use hyper_util::rt::TokioIo;
-use mesh_agent::image_fetcher::ImageFetcher;
-use mesh_agent::image_gc::FetchedImages;
+use mesh_agent::host::image_gc::FetchedImages;
+use mesh_agent::tasks::image_fetcher::ImageFetcher;
 use mesh_core::id::TaskId;
 use mesh_rpc::proto::images_server::{Images as ImagesRpc, ImagesServer};
 use mesh_rpc::proto::{

@@ -9,7 +9,7 @@ use std::time::SystemTime;
 
 use mesh_agent::agent;
 use mesh_agent::handle::channel;
-use mesh_agent::node_description::Describer;
+use mesh_agent::host::node_description::Describer;
 use mesh_agent::saved_state::SavedStateFile;
 use mesh_agent::session::{self, CloseReason, SessionSettings, SessionState};
 use mesh_api_server::remote_api::RemoteApi;

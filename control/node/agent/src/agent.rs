@@ -31,21 +31,21 @@ use tokio_util::sync::CancellationToken;
 
 use self::host_shutdown::HostShutdown;
 use self::saving::Saving;
-use super::applied_versions::AppliedVersions;
-use super::drain::DEREGISTRATION_TIMEOUT;
-use super::facts::{LocalFacts, NodeFacts, next_dns_client};
-use super::handle::{AgentState, Event, Inbox, Outcome};
-use super::image_fetcher::ImageFetcher;
-use super::managed_task::{ManagedTask, SHORTAGE_TIMEOUT};
-use super::network_reconciler;
-use super::network_renderer::NetworkRenderer;
-use super::node_network::NodeNetwork;
-use super::outbox::Outbox;
-use super::saved_state::SavedStateFile;
-use super::task_state_machine::{
+use crate::handle::{AgentState, Event, Inbox, Outcome};
+use crate::helpers::tunnel_health::TunnelHealth;
+use crate::network::applied_versions::AppliedVersions;
+use crate::network::facts::{LocalFacts, NodeFacts, next_dns_client};
+use crate::network::node_network::NodeNetwork;
+use crate::network::reconciler;
+use crate::network::renderer::NetworkRenderer;
+use crate::saved_state::SavedStateFile;
+use crate::session::outbox::Outbox;
+use crate::tasks::drain::DEREGISTRATION_TIMEOUT;
+use crate::tasks::image_fetcher::ImageFetcher;
+use crate::tasks::managed_task::{ManagedTask, SHORTAGE_TIMEOUT};
+use crate::tasks::state_machine::{
     DeparturePhase, EndpointPhase, Failure, Operation, Process, Step, TaskRun, Wanted, next,
 };
-use super::tunnel_health::TunnelHealth;
 
 /// The state of the agent's event loop.
 pub struct Agent {
@@ -59,7 +59,7 @@ pub struct Agent {
     outbox: Outbox,
     /// Sender for the agent's own event queue. Background operations report their results through it.
     events: mpsc::UnboundedSender<Event>,
-    views: watch::Sender<network_reconciler::NumberedNetwork>,
+    views: watch::Sender<reconciler::NumberedNetwork>,
     state: watch::Sender<AgentState>,
     role_spec: watch::Sender<Option<NodeRoleSpec>>,
     set: AssignmentSet,
@@ -109,7 +109,7 @@ pub async fn start<N: NodeNetwork>(
     let runtime_events = runtime.events();
     let found = runtime.list().await;
     let Inbox { handle, events, state, role_spec } = inbox;
-    let (views, desired_networks) = watch::channel(network_reconciler::NumberedNetwork::default());
+    let (views, desired_networks) = watch::channel(reconciler::NumberedNetwork::default());
     let stopped = {
         let stop = stop.clone();
         move || stop.is_cancelled()
@@ -117,7 +117,7 @@ pub async fn start<N: NodeNetwork>(
     essential::spawn_until(
         "network reconciler",
         stopped.clone(),
-        network_reconciler::run(network, desired_networks, handle.events.clone(), stop.clone()),
+        reconciler::run(network, desired_networks, handle.events.clone(), stop.clone()),
     );
     let mut agent = Agent {
         node,
@@ -344,7 +344,7 @@ impl Agent {
             Outcome::Flushed => run.flushed = true,
             Outcome::Stopped { code, error } => {
                 run.stop_error = error.unwrap_or_default();
-                run.process = Process::Exited { code: code.unwrap_or(super::task_state_machine::KILLED) };
+                run.process = Process::Exited { code: code.unwrap_or(crate::tasks::state_machine::KILLED) };
             }
             Outcome::Removed => run.removed = true,
             Outcome::Failed(failure) => self.failed(id, operation, failure),

@@ -10,10 +10,10 @@ use mesh_dataplane::ProbeResults;
 use mesh_runtime::task::RuntimeEvent;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::facts::NodeFacts;
-use super::outbox::Outbox;
-use super::task_state_machine::Failure;
-use super::tunnel_health::TunnelHealth;
+use crate::helpers::tunnel_health::TunnelHealth;
+use crate::network::facts::NodeFacts;
+use crate::session::outbox::Outbox;
+use crate::tasks::state_machine::Failure;
 
 /// An input to the agent's event loop.
 #[derive(Debug)]

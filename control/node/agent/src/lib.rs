@@ -3,29 +3,31 @@
 //! The agent receives assignments from a manager. It runs the assigned tasks through a [`mesh_runtime::Runtime`],
 //! configures the node's network through `mesh_dataplane` and `mesh_dns`, and reports the status of each task back.
 //!
-//! - [`session`] maintains the connection to a manager, and [`outbox`] queues the reports for it.
 //! - [`agent`] is the event loop. [`handle`] has its channels, and [`saved_state`] persists its state.
-//! - [`task_state_machine`], [`desired_network`] and [`dns_table`] are pure functions that make the decisions.
-//! - [`network_reconciler`] applies the desired network through [`network`].
+//! - [`session`] receives the assignments from a manager, and sends the reports.
+//! - [`tasks`] decides the next step of each task.
+//! - [`network`] computes the node's network and applies it.
+//! - [`helpers`] supervises the encryption server and the proxies.
+//! - [`host`] observes the machine and keeps its disk from filling up.
 //!
 //! # From a spec field to the runtime
 //!
 //! 1. [`session`] receives an assignment update and sends it to the event loop as [`handle::Event::Update`].
-//! 2. [`task_state_machine::next`] selects the `Prepare` operation for the new task, and `agent/operations.rs` starts
+//! 2. [`tasks::state_machine::next`] selects the `Prepare` operation for the new task, and `agent/operations.rs` starts
 //!    it.
-//! 3. [`launch::launch`] converts the task's spec into a `TaskLaunch`.
+//! 3. [`tasks::launch::launch`] converts the task's spec into a `TaskLaunch`.
 //! 4. `Runtime::prepare` creates the container from the `TaskLaunch`. See `native/bundle.rs` and `docker/create.rs` in
 //!    `mesh_runtime`.
 //!
 //! # From a failed health check to the load balancers
 //!
 //! 1. The task's `Prober` (`health/prober.rs` in `mesh_runtime`) triggers [`handle::Event::Health`].
-//! 2. [`task_state_machine::TaskRun::serves`] becomes false, so this node removes the backend without waiting for a
+//! 2. [`tasks::state_machine::TaskRun::serves`] becomes false, so this node removes the backend without waiting for a
 //!    manager.
-//! 3. The new status goes through the [`outbox`] and the [`session`] to the dispatcher (`rpc_services/dispatcher.rs` in
+//! 3. The new status goes through the [`session::outbox`] and the [`session`] to the dispatcher (`rpc_services/dispatcher.rs` in
 //!    `mesh_manager`), and the leader commits it.
 //! 4. `dispatch/node_view.rs` in `mesh_core` clears `EndpointView::active` in the assignments of the other nodes.
-//! 5. On each of those nodes, [`desired_network::desired_state`] omits the backend, and `Dataplane::apply` updates the
+//! 5. On each of those nodes, [`network::desired_network::desired_state`] omits the backend, and `Dataplane::apply` updates the
 //!    eBPF maps.
 //!
 //! # From a crash of `meshd` to the clean-up
@@ -42,7 +44,7 @@
 //!
 //! ```no_run
 //! use mesh_agent::saved_state::SavedStateFile;
-//! use mesh_agent::{desired_network, facts::LocalFacts};
+//! use mesh_agent::network::{desired_network, facts::LocalFacts};
 //!
 //! // Prints the VIPs that this node would configure from its saved assignments.
 //! fn print_vips(file: &SavedStateFile, facts: &LocalFacts) {
@@ -54,46 +56,12 @@
 //! ```
 
 pub mod agent;
-#[cfg(test)]
-mod agreement_tests;
-mod applied_versions;
-mod assignment_cursor;
-pub mod desired_network;
-pub mod dns_table;
-mod drain;
-mod egress;
-pub mod encryption;
-pub mod facts;
-pub mod gateway;
-mod gateway_network;
-pub mod generic_resources;
 pub mod handle;
-mod heartbeat;
-pub mod host_network;
-pub mod image_fetcher;
-pub mod image_gc;
-mod kept_addresses;
-pub mod launch;
-mod managed_task;
-mod manager_selector;
+pub mod helpers;
+pub mod host;
 pub mod network;
-pub mod network_reconciler;
-mod network_renderer;
-pub mod node_description;
-pub mod node_network;
-pub mod outbox;
-pub mod pressure;
-pub mod reachability;
-pub mod request_proxy;
-pub mod resolver_config;
 #[cfg(any(test, feature = "testing"))]
 pub mod samples;
 pub mod saved_state;
-mod secret_files;
 pub mod session;
-pub mod task_state_machine;
-mod tunnel_health;
-mod unassigned;
-mod upstream;
-pub mod volume_reporter;
-mod weights;
+pub mod tasks;

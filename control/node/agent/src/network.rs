@@ -1,4 +1,23 @@
-//! The production implementation of the node's network: the dataplane and the helper processes.
+//! Computes the node's network and applies it.
+//!
+//! [`desired_network`] and [`dns_table`] are pure functions of the assignments and the local [`facts`]. The
+//! [`reconciler`] applies their result through [`Network`], which owns the dataplane and the helper processes.
+
+#[cfg(test)]
+mod agreement_tests;
+pub(crate) mod applied_versions;
+pub mod desired_network;
+pub mod dns_table;
+pub(crate) mod egress;
+pub mod facts;
+mod gateway_network;
+pub mod host_network;
+mod kept_addresses;
+pub mod node_network;
+pub mod reachability;
+pub mod reconciler;
+pub(crate) mod renderer;
+pub(crate) mod weights;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,12 +34,12 @@ use mesh_helper::client::Supervisor;
 use mesh_helper::{Location, OWN_EXECUTABLE};
 use tokio::sync::Mutex;
 
-use super::encryption::Encryption;
-use super::gateway::{self, Gateway};
-use super::node_description::Describer;
-use super::node_network::{DesiredNetwork, NetworkError, NodeNetwork};
-use super::request_proxy::{self, RequestProxy};
-use super::resolver_config::DNS_PORT;
+use self::node_network::{DesiredNetwork, NetworkError, NodeNetwork};
+use crate::helpers::encryption::Encryption;
+use crate::helpers::gateway::{self, Gateway};
+use crate::helpers::request_proxy::{self, RequestProxy};
+use crate::host::node_description::Describer;
+use crate::host::resolver_config::DNS_PORT;
 
 const DNS_TABLE_FILE: &str = "dns.table";
 

@@ -14,8 +14,8 @@ use mesh_core::port::{Port, Protocol, PublishMode};
 use mesh_core::spec::{ContainerSpec, DnsConfig, Placement, Resources, RestartPolicy, TaskSpec};
 use mesh_core::time::Timestamp;
 
-use super::facts::{LocalFacts, LocalTask, NodeFacts};
-use super::resolver_config::ResolverConfig;
+use crate::host::resolver_config::ResolverConfig;
+use crate::network::facts::{LocalFacts, LocalTask, NodeFacts};
 
 pub const HERE: u128 = 1;
 pub const THERE: u128 = 2;

@@ -21,7 +21,7 @@ use minicbor::{Decode, Encode};
 use sha2::{Digest, Sha256};
 use tokio::sync::Mutex;
 
-use crate::task_state_machine::HOST_SHUTDOWN;
+use crate::tasks::state_machine::HOST_SHUTDOWN;
 
 /// Magic bytes at the start of a state file.
 const MAGIC: &[u8; 8] = b"meshv09\n";

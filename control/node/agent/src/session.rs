@@ -6,7 +6,11 @@
 //! `ManagerSelector` chooses the manager, `HeartbeatTimer` detects an unresponsive manager, and `AssignmentCursor` lets
 //! each session resume where the previous session ended.
 
+mod assignment_cursor;
 mod connection;
+mod heartbeat;
+mod manager_selector;
+pub mod outbox;
 mod requests;
 mod watchdog;
 
@@ -26,15 +30,15 @@ use tonic::Status;
 use tonic::transport::Channel;
 use tracing::Instrument;
 
+use self::assignment_cursor::AssignmentCursor;
 use self::connection::Connection;
+use self::manager_selector::{ManagerSelector, SelectorAction};
+use self::outbox::Outbox;
 pub use self::requests::RequestServer;
 use self::watchdog::Watchdog;
-use super::assignment_cursor::AssignmentCursor;
-use super::handle::Event;
-use super::manager_selector::{ManagerSelector, SelectorAction};
-use super::outbox::Outbox;
-use super::saved_state::SavedState;
-use crate::node_description::Describer;
+use crate::handle::Event;
+use crate::host::node_description::Describer;
+use crate::saved_state::SavedState;
 
 /// Timeouts for requesting the digest (hash) of the local agent's assignments. The first timeout applies until the
 /// agent has replied once. The second applies afterwards.

@@ -8,7 +8,7 @@
 //! 3. The prober passes each change to a callback, which sends `Event::Health` to the agent
 //!    (`control/node/agent/src/agent.rs`).
 //! 4. The agent removes a failing task from its load balancers and reports the health to the leader. It stops an
-//!    unhealthy task (`serves` and `next` in `control/node/agent/src/task_state_machine.rs`).
+//!    unhealthy task (`serves` and `next` in `control/node/agent/src/tasks/state_machine.rs`).
 //! 5. The leader replaces the stopped task (`restart` in `control/core/src/orchestrate/restart.rs`).
 //!
 //! `control/core/src/dispatch.rs` describes how the failure reaches the load balancers of the other nodes.

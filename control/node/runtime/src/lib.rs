@@ -9,7 +9,7 @@
 //!
 //! # From a spec field to the process
 //!
-//! The agent converts an assigned task into a [`task::TaskLaunch`] (`control/node/agent/src/launch.rs`) and passes it
+//! The agent converts an assigned task into a [`task::TaskLaunch`] (`control/node/agent/src/tasks/launch.rs`) and passes it
 //! to [`Runtime::prepare`]. The path then depends on the runtime:
 //!
 //! - Native: `native/provisioner.rs` stores the launch in the task's `launch.json`. [`Runtime::start`] spawns a shim

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use mesh_agent::handle::Event;
-use mesh_agent::launch;
+use mesh_agent::tasks::launch;
 use mesh_convert::standalone::{NetworkMode, NewContainer};
 use mesh_core::id::TaskId;
 use mesh_core::label::ATTACHMENT;
@@ -203,7 +203,7 @@ impl StandaloneContainers {
             terminal_size: new.terminal_size,
             debugs: None,
         });
-        mesh_agent::host_network::add_node_files(&mut launch).await?;
+        mesh_agent::network::host_network::add_node_files(&mut launch).await?;
         let prepared = self.runtime.prepare(&launch).await?;
         if let Some(sandbox) = sandbox
             && let Err(error) = netns::share(&sandbox.prepared.netns, &prepared.netns)

@@ -62,7 +62,7 @@ pub fn report(
     node: String,
     stage: Stage,
     vxlan: Option<PathStatuses>,
-    sessions: &mesh_agent::encryption::Sessions,
+    sessions: &mesh_agent::helpers::encryption::Sessions,
 ) -> Diagnostics {
     let unchecked = (vxlan.is_none() && !stage.encrypts())
         .then(|| "cannot check network paths: this node uses IPsec, or its network is not set up".to_owned());

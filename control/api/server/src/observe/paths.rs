@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use axum::Json as JsonResponse;
 use axum::extract::State;
-use mesh_agent::encryption::Sessions;
+use mesh_agent::helpers::encryption::Sessions;
 use mesh_api::mesh::{PathRoute, PeerPath};
 use mesh_core::encryption::Stage;
 use mesh_core::object::{Node, NodeState};

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use mesh_agent::{launch, samples};
+use mesh_agent::samples;
+use mesh_agent::tasks::launch;
 use mesh_api::decode::decode;
 use mesh_api::engine::event::Event;
 use mesh_core::content::Data;

@@ -11,9 +11,9 @@ use mesh_core::object::{TaskDeparture, TaskState};
 use tokio::sync::oneshot;
 
 use super::Agent;
-use crate::managed_task::ManagedTask;
-use crate::outbox::UnschedulableCause;
-use crate::task_state_machine::Wanted;
+use crate::session::outbox::UnschedulableCause;
+use crate::tasks::managed_task::ManagedTask;
+use crate::tasks::state_machine::Wanted;
 
 /// Maximum time for draining a task's connections during a host shutdown, regardless of the service's drain time.
 const DRAIN_MAX: Duration = Duration::from_secs(30);

@@ -20,9 +20,10 @@ use tracing::Instrument;
 
 use super::Agent;
 use crate::handle::{Event, Outcome};
-use crate::image_fetcher::{FetchError, ImageFetcher};
-use crate::task_state_machine::{Failure, Operation};
-use crate::{drain, host_network, launch};
+use crate::network::host_network;
+use crate::tasks::image_fetcher::{FetchError, ImageFetcher};
+use crate::tasks::state_machine::{Failure, Operation};
+use crate::tasks::{drain, launch};
 
 /// Backoff between attempts to remove a task.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_mins(1));

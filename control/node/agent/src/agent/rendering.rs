@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use super::Agent;
-use crate::facts::LocalFacts;
 use crate::handle::Event;
-use crate::outbox::UnschedulableCause;
-use crate::reachability;
-use crate::task_state_machine::EndpointPhase;
+use crate::network::facts::LocalFacts;
+use crate::network::reachability;
+use crate::session::outbox::UnschedulableCause;
+use crate::tasks::state_machine::EndpointPhase;
 
 impl Agent {
     fn facts(&self) -> LocalFacts {

@@ -14,9 +14,9 @@ use tokio::time::{sleep, timeout};
 
 use super::Agent;
 use crate::handle::Event;
-use crate::outbox::{Outbox, UnschedulableCause};
 use crate::saved_state::{SavedState, SavedStateFile};
-use crate::task_state_machine::Operation;
+use crate::session::outbox::{Outbox, UnschedulableCause};
+use crate::tasks::state_machine::Operation;
 
 /// Time limit for writing the agent's state to disk. If a write takes longer, the disk is considered hung and the node
 /// becomes unschedulable.

@@ -13,10 +13,10 @@ use mesh_runtime::task::{ExistingTask, RunState, TaskLaunch};
 use tokio::sync::oneshot;
 
 use super::Agent;
-use crate::managed_task::ManagedTask;
 use crate::saved_state::{SavedState, SavedTask};
-use crate::task_state_machine::{EndpointPhase, Failure, Process, TaskRun, Wanted, is_final};
-use crate::unassigned;
+use crate::tasks::managed_task::ManagedTask;
+use crate::tasks::state_machine::{EndpointPhase, Failure, Process, TaskRun, Wanted, is_final};
+use crate::tasks::unassigned;
 
 impl Agent {
     /// Restores the state that the previous daemon saved. `found` lists the tasks that exist in the container runtime.

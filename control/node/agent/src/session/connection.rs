@@ -24,8 +24,8 @@ use tonic::{Status, Streaming};
 use super::requests;
 use super::{CloseReason, SessionError, SessionKeeper, SessionState, close_requested, describe_node};
 use crate::handle::Event;
-use crate::heartbeat::{HEARTBEAT_TIMEOUT, HeartbeatAction, HeartbeatTimer};
-use crate::node_description::listening;
+use crate::host::node_description::listening;
+use crate::session::heartbeat::{HEARTBEAT_TIMEOUT, HeartbeatAction, HeartbeatTimer};
 
 /// Delay between queuing a report for the manager and sending it. The delay lets several reports share one message.
 const BATCH_DELAY: Duration = Duration::from_millis(5);

@@ -61,7 +61,7 @@ impl Proxy for Gateway {
     const CLIENT_GROUP_MAX: u64 = CLIENT_GROUPS;
 
     fn socket(run_dir: &Path) -> PathBuf {
-        mesh_agent::gateway::socket(run_dir)
+        mesh_agent::helpers::gateway::socket(run_dir)
     }
 
     fn caller(source: Source) -> Option<Party> {
@@ -80,7 +80,7 @@ impl Proxy for RequestProxy {
     const CLIENT_GROUP_MAX: u64 = 0;
 
     fn socket(run_dir: &Path) -> PathBuf {
-        mesh_agent::request_proxy::socket(run_dir)
+        mesh_agent::helpers::request_proxy::socket(run_dir)
     }
 
     fn caller(source: Source) -> Option<Party> {

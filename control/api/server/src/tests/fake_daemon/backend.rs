@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use axum::http::StatusCode;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use mesh_agent::image_gc::FetchedImages;
+use mesh_agent::host::image_gc::FetchedImages;
 use mesh_api::engine::system::MapUsage;
 use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, Vip};
 use mesh_core::id::{ClusterId, NodeId, TaskId};

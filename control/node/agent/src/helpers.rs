@@ -1,0 +1,7 @@
+//! Supervises and configures the helper processes that run only while the node needs them.
+
+pub mod encryption;
+pub mod gateway;
+pub mod request_proxy;
+pub(crate) mod tunnel_health;
+mod upstream;

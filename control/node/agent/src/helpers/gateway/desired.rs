@@ -1,0 +1,126 @@
+//! Computes the gateway's table from the assignments. The cost of a change depends only on the services that it affects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use mesh_core::assignment::{AssignmentSet, ServiceView};
+use mesh_core::id::{SecretId, ServiceId};
+use mesh_core::object::{CertificateView, EndpointId, GATEWAY_NETWORK};
+use mesh_policy::Label;
+use mesh_proxy::forward::Upstream;
+use mesh_proxy::gateway::protocol::{Certificate, Secret, Service, Settings, Table};
+use mesh_route::{Host, Routing};
+
+use crate::helpers::upstream::upstream;
+use crate::network::facts::LocalFacts;
+
+/// The desired configuration of a node's gateway.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DesiredGateway {
+    /// The HTTP port and the HTTPS port.
+    pub ports: [u16; 2],
+    pub table: Table,
+    /// Whether the assignments come from the saved state, so that the table lacks its certificates and secrets.
+    pub is_restored: bool,
+}
+
+/// The previous table, and the inputs that [`crate::network::renderer`] does not compare.
+#[derive(Default)]
+pub(crate) struct GatewayRenderer {
+    /// The latest result, or `None` if the node runs no gateway.
+    pub desired: Option<DesiredGateway>,
+    /// See [`DesiredGateway::is_restored`].
+    pub is_restored: bool,
+    /// The key of each service in the table.
+    names: BTreeMap<ServiceId, String>,
+    certificates: OrdMap<Host, CertificateView>,
+    /// The available secrets for basic authentication.
+    secrets: BTreeSet<SecretId>,
+    /// The services that use basic authentication.
+    protected: BTreeSet<ServiceId>,
+}
+
+impl GatewayRenderer {
+    /// Updates the result. `changed` lists the services whose inputs have changed since the last call, or is `None` if
+    /// all may have. `endpoints` is an index of the endpoints in `set`.
+    pub fn render(
+        &mut self,
+        set: &AssignmentSet,
+        facts: &LocalFacts,
+        changed: Option<&BTreeSet<ServiceId>>,
+        endpoints: &BTreeMap<ServiceId, BTreeSet<EndpointId>>,
+    ) {
+        let Some(view) = &set.gateway else {
+            *self = Self { is_restored: self.is_restored, ..Self::default() };
+            return;
+        };
+        let all = || self.names.keys().chain(set.services.keys()).copied().collect();
+        let mut changed = changed.filter(|_| self.desired.is_some()).cloned().unwrap_or_else(all);
+        let secrets = view.secrets.values().copied().filter(|id| set.secrets.contains_key(id)).collect();
+        if std::mem::replace(&mut self.secrets, secrets) != self.secrets {
+            changed.extend(&self.protected);
+        }
+        let mut table = self.desired.take().map(|it| it.table).unwrap_or_default();
+        // Remove first, because a new service can have the name of a removed service.
+        for id in &changed {
+            self.names.remove(id).and_then(|name| table.services.remove(&name));
+            self.protected.remove(id);
+        }
+        let present = changed.iter().filter_map(|id| set.services.get_key_value(id));
+        for (id, view) in present.filter(|(_, view)| !view.routing.is_empty()) {
+            self.names.insert(*id, view.name.clone());
+            self.protected.extend(view.routing.password_secrets().next().map(|_| *id));
+            let upstream = upstream(set, facts, view, GATEWAY_NETWORK, endpoints.get(id));
+            table.services.insert(view.name.clone(), service(set, view, upstream));
+        }
+        for change in self.certificates.diff(&set.certificates) {
+            match change {
+                DiffItem::Add(host, view) | DiffItem::Update { new: (host, view), .. } => {
+                    let key = Secret(view.key.expose().to_owned());
+                    table.certificates.insert(host.clone(), Certificate { chain: view.chain.clone(), key })
+                }
+                DiffItem::Remove(host, _) => table.certificates.remove(host),
+            };
+        }
+        self.certificates.clone_from(&set.certificates);
+        table.settings = Settings {
+            http_port: view.http_port,
+            https_port: view.https_port,
+            trusted_proxies: view.trusted_proxies.clone(),
+            proxy_protocol: view.proxy_protocol,
+            nodes: if view.trusted_proxies.is_empty() { Vec::new() } else { node_addresses(set) },
+            challenges: set.challenges.clone().into_iter().collect(),
+        };
+        self.desired = Some(DesiredGateway {
+            ports: [view.http_port, view.https_port],
+            table,
+            is_restored: self.is_restored,
+        });
+    }
+}
+
+/// Returns the addresses of all nodes. A worker could claim a proxy's address, so only gateway nodes need no proof.
+fn node_addresses(set: &AssignmentSet) -> Vec<IpAddr> {
+    let gateways = set.networks.get(&GATEWAY_NETWORK).into_iter().flat_map(|it| it.gateways.keys());
+    let claimed = gateways
+        .filter_map(|node| set.peers.get(node))
+        .flat_map(|peer| peer.addresses.iter().copied().map(IpAddr::V4).chain([peer.address]));
+    set.peers.values().filter(|peer| !peer.is_unproven).map(|peer| peer.address).chain(claimed).collect()
+}
+
+fn service(set: &AssignmentSet, view: &ServiceView, upstream: Upstream) -> Service {
+    let secret = |name: &String| {
+        Some((name.clone(), Secret(String::from_utf8_lossy(set.route_secret(name)?.expose()).into_owned())))
+    };
+    Service {
+        routing: Routing::clone(&view.routing),
+        clients: view.clients.as_ref().and_then(|it| it.list(Label::Clients)).cloned(),
+        secrets: view.routing.password_secrets().filter_map(secret).collect(),
+        upstream,
+    }
+}
+
+#[cfg(test)]
+mod tests;

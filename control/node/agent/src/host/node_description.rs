@@ -1,0 +1,151 @@
+//! Builds the description that this node reports to the managers: host name, platform, resources, engine labels, routes
+//! and listening ports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::net::Ipv4Addr;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use ipnet::{IpNet, Ipv4Net};
+use mesh_core::encryption::is_assigned_number;
+use mesh_core::engine_info::EngineInfo;
+use mesh_core::label::Parsed;
+use mesh_core::object::{NodeDescription, VolumeReport};
+use mesh_core::spec::{GenericAmount, ResourceAmount};
+use mesh_core::version::VersionRange;
+use nix::ifaddrs::getifaddrs;
+use nix::unistd::{SysconfVar, gethostname, sysconf};
+use tokio::sync::{Notify, watch};
+
+pub mod listening;
+
+/// The source of this node's description. Each component records its facts through a clone, and clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct Describer {
+    generic: BTreeMap<String, GenericAmount>,
+    engine: Arc<Mutex<EngineInfo>>,
+    /// The report of the node's volumes, which [`crate::host::volume_reporter`] maintains. Only a session sends it.
+    pub(crate) volumes: watch::Sender<Option<VolumeReport>>,
+    pub(crate) volumes_changed: Arc<Notify>,
+}
+
+impl Describer {
+    /// Describes a node for which the operator has configured the `generic` resources, such as GPUs.
+    pub fn new(generic: BTreeMap<String, GenericAmount>) -> Self {
+        Self { generic, ..Self::default() }
+    }
+
+    /// Changes the facts that this node reports about itself.
+    pub fn update(&self, change: impl FnOnce(&mut EngineInfo)) {
+        change(&mut self.engine.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    /// Makes the node list its volumes again and report them to the managers.
+    pub fn refresh_volumes(&self) {
+        self.volumes_changed.notify_one();
+    }
+
+    /// Records the name of this node's container runtime.
+    pub fn set_runtime(&self, runtime: &str) {
+        self.update(|engine| engine.runtime = Some(runtime.to_owned()));
+    }
+
+    /// Records each new XDP status, until the channel's sender is dropped.
+    pub async fn follow_xdp(self, mut status: watch::Receiver<Option<impl ToString>>) {
+        while status.changed().await.is_ok() {
+            self.update(|engine| engine.xdp = status.borrow().as_ref().map(ToString::to_string));
+        }
+    }
+
+    /// Returns the facts that this node reports about itself, as Docker's engine labels.
+    pub fn engine_labels(&self) -> Parsed<EngineInfo> {
+        self.engine.lock().unwrap_or_else(PoisonError::into_inner).to_labels()
+    }
+
+    /// Returns [`Self::describe`] with the node's interface addresses, which only a session reports.
+    pub(crate) fn describe_for_session(&self) -> NodeDescription {
+        NodeDescription { addresses: addresses(), ..self.describe() }
+    }
+
+    /// Returns the current description of this node. Blocks while reading `/proc`.
+    pub fn describe(&self) -> NodeDescription {
+        NodeDescription {
+            hostname: hostname(),
+            os: std::env::consts::OS.to_owned(),
+            arch: std::env::consts::ARCH.to_owned(),
+            resources: ResourceAmount { nano_cpus: nano_cpus(), memory_bytes: memory_bytes() },
+            generic: self.generic.clone(),
+            versions: VersionRange::SUPPORTED,
+            engine_version: env!("CARGO_PKG_VERSION").to_owned(),
+            engine_labels: self.engine_labels(),
+            routes: routes(&read("/proc/net/route")),
+            listening: listening::now(),
+            volumes: None,
+            addresses: Vec::new(),
+        }
+    }
+}
+
+fn read(path: &str) -> String {
+    fs::read_to_string(path).unwrap_or_default()
+}
+
+/// Returns the machine's host name, or an empty string if it cannot be read.
+pub fn hostname() -> String {
+    gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
+}
+
+/// Returns the IPv4 addresses at which other machines may reach this node, in ascending order.
+pub fn addresses() -> Vec<Ipv4Addr> {
+    let all = getifaddrs().inspect_err(|error| tracing::warn!(%error, "cannot list the node's addresses"));
+    let ipv4 = all.into_iter().flatten().filter_map(|it| Some(it.address?.as_sockaddr_in()?.ip()));
+    let found: BTreeSet<_> = ipv4
+        .filter(|it| !it.is_loopback() && !it.is_link_local() && !is_assigned_number((*it).into()))
+        .collect();
+    found.into_iter().collect()
+}
+
+fn nano_cpus() -> u64 {
+    let count = sysconf(SysconfVar::_NPROCESSORS_ONLN).ok().flatten().unwrap_or(1);
+    u64::try_from(count).unwrap_or(1) * 1_000_000_000
+}
+
+fn memory_bytes() -> u64 {
+    let meminfo = read("/proc/meminfo");
+    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"));
+    let kibibytes = total.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
+    kibibytes.unwrap_or(0) * 1024
+}
+
+/// Parses the destination networks in `/proc/net/route`, excluding the default route and loopback.
+fn routes(table: &str) -> Vec<IpNet> {
+    let found: BTreeSet<IpNet> = table.lines().skip(1).filter_map(route).collect();
+    found.into_iter().collect()
+}
+
+fn route(line: &str) -> Option<IpNet> {
+    let columns: Vec<&str> = line.split_whitespace().collect();
+    let (interface, destination, mask) = (columns.first()?, columns.get(1)?, columns.get(7)?);
+    // `/proc/net/route` prints the four bytes of an address as one native-endian hexadecimal integer. Converting the
+    // integer back to native-endian bytes yields the address in network byte order.
+    let address =
+        |text: &str| u32::from_str_radix(text, 16).ok().map(|address| Ipv4Addr::from(address.to_ne_bytes()));
+    let network = Ipv4Net::with_netmask(address(destination)?, address(mask)?).ok()?;
+    (network.prefix_len() > 0 && *interface != "lo").then_some(IpNet::V4(network))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[cfg(target_endian = "little")]
+    #[test]
+    fn route_parser_skips_default_and_loopback_routes() {
+        let table = "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\tMTU\tWindow\tIRTT\n\
+            eth0\t00000000\t010200C0\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
+            eth0\t000200C0\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n\
+            lo\t0000007F\t00000000\t0001\t0\t0\t0\t000000FF\t0\t0\t0\n\
+            broken\n";
+        assert_eq!(routes(table), ["192.0.2.0/24".parse::<IpNet>().unwrap()]);
+    }
+}

@@ -1,0 +1,365 @@
+//! Pure functions that compute the node's desired network from the managers' assignments and from what the agent
+//! observes locally. [`crate::network::dns_table`] computes the DNS records.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use mesh_core::assignment::{AssignmentSet, EndpointView, NetworkView, PeerView, PublishedView, ServiceView};
+use mesh_core::id::{NetworkId, NodeId, ServiceId};
+use mesh_core::object::GATEWAY_NETWORK;
+use mesh_core::{balancing, port, spec};
+use mesh_dataplane::desired::{
+    Balancing, DesiredState, Endpoint, GuardedPort, IngressReply, LocalEndpoint, LocalNode, Location, Method,
+    Network, Protocol, Proxied, PublishedPort, VXLAN_OVERHEAD, Vip,
+};
+use mesh_dataplane::interface_names::LOOPBACK;
+use mesh_policy::{Label, Policy};
+
+use crate::helpers::encryption::desired::{is_protected, is_protected_here, level};
+use crate::helpers::request_proxy::desired::is_proxied;
+use crate::network::facts::{LocalFacts, LocalTask};
+use crate::network::kept_addresses::kept_addresses;
+use crate::network::reachability::{has_dead_tunnel, is_lost, is_on_down_node, prefer};
+use crate::network::weights::set_weights;
+use crate::network::{egress, gateway_network};
+
+/// Computes the node's desired networks, endpoints, VIPs and published ports. `Dataplane::apply` programs the result
+/// into the kernel.
+pub fn desired_state(set: &AssignmentSet, facts: &LocalFacts) -> DesiredState {
+    let mut endpoints = endpoints(set, facts);
+    let backends = backends(set, facts, &endpoints);
+    for backends in backends.values() {
+        set_weights(set, backends, &mut endpoints);
+    }
+    let others = others(set, facts);
+    let peers = others.keys().filter_map(|id| set.peers.get(id));
+    // A node can claim the address of a node that is down, which must not cancel that node's proof.
+    let proven: BTreeSet<_> =
+        peers.clone().filter(|peer| !peer.is_unproven).map(|peer| peer.address).collect();
+    // The encrypted tunnel has its own probes.
+    let probed = set.endpoints.values().filter(|_| !set.settings.encryption.refuses_plaintext());
+    DesiredState {
+        // `RequestProxy::prepare` decides this, because a proxy drains after its last port is gone.
+        request_proxy: false,
+        node: local_node(set, facts),
+        peers: others.values().copied().collect(),
+        unproven_peers: others.values().filter(|address| !proven.contains(address)).copied().collect(),
+        guarded: guarded(set, &others, facts.node.id),
+        peer_addresses: peers
+            .chain(set.peers.get(&facts.node.id))
+            .flat_map(|peer| &peer.addresses)
+            .copied()
+            .collect(),
+        probed: probed.filter_map(|view| others.get(&view.node)).copied().collect(),
+        networks: networks(set, facts),
+        kept_addresses: kept_addresses(set, facts, &backends),
+        vips: vips(set, &backends),
+        published: published(set, &backends, &endpoints),
+        endpoints: endpoints.into(),
+    }
+}
+
+fn local_node(set: &AssignmentSet, facts: &LocalFacts) -> LocalNode {
+    let mut uplinks = facts.node.uplinks.clone();
+    if facts.node.data_path_addr.is_ipv6() && !uplinks.iter().any(|name| name == LOOPBACK) {
+        uplinks.push(LOOPBACK.to_owned());
+    }
+    LocalNode {
+        data_path_addr: facts.node.host_address(set),
+        assigned_number: facts.node.assigned_number(set),
+        encryption: level(set),
+        data_path_port: set.settings.data_path_port,
+        uplinks,
+        ingress_reply: match set.settings.ingress_reply {
+            spec::IngressReply::Through => IngressReply::Through,
+            spec::IngressReply::Direct => IngressReply::Direct,
+        },
+        block_metadata: set.settings.block_metadata,
+    }
+}
+
+fn networks(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Network> {
+    let overhead = |view: &NetworkView| {
+        if view.encrypted || set.settings.encryption.encrypts() {
+            mesh_encryption::OVERHEAD
+        } else {
+            VXLAN_OVERHEAD
+        }
+    };
+    let mtu =
+        |view: &NetworkView| view.mtu.unwrap_or_else(|| facts.node.path_mtu.saturating_sub(overhead(view)));
+    // Users cannot configure the gateway network, so it has the MTU of the ingress network.
+    let ingress = set.networks.values().find(|view| view.ingress);
+    let network = |id: NetworkId, view: &NetworkView| Network {
+        name: view.name.clone(),
+        subnet: view.subnet,
+        gateway: view.gateway,
+        mtu: mtu(ingress.filter(|_| id == GATEWAY_NETWORK).unwrap_or(view)),
+        internal: view.internal,
+        ingress: view.ingress,
+    };
+    let egress = facts.tasks.values().filter_map(|local| egress::network(local, facts.node.path_mtu));
+    set.networks.iter().map(|(id, view)| (view.vni.0, network(*id, view))).chain(egress).collect()
+}
+
+/// Returns the number of every other node. Skips any node that has the same number as this one. Such a
+/// node is a stale record from before this machine rejoined the cluster with a new node ID.
+fn others(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<NodeId, IpAddr> {
+    let all = set.peers.iter().map(|(id, peer)| (*id, peer.address));
+    all.filter(|(id, address)| *id != facts.node.id && *address != facts.node.number(set)).collect()
+}
+
+/// Returns the network endpoints of local and remote tasks. A local task is included only while it is attached to its
+/// networks.
+///
+/// Omits the endpoints on unreachable nodes. A node is unreachable if it has lost contact with the managers and also
+/// does not reply to this node's liveness probes.
+fn endpoints(set: &AssignmentSet, facts: &LocalFacts) -> BTreeMap<u32, Endpoint> {
+    let others = others(set, facts);
+    let living = set.endpoints.iter().filter(|(_, view)| !(view.node_is_away && is_lost(view, facts)));
+    let remote = living.filter_map(|(id, view)| {
+        let location = Location::Remote(*others.get(&view.node)?);
+        let vni = set.networks.get(&view.network)?.vni.0;
+        let service = view.service_name().map(str::to_owned);
+        let (version, task) = (view.spec_version, view.task_name.clone());
+        let (address, encrypted) = (view.address, is_protected(set, view));
+        Some((id.0, Endpoint { vni, address, location, weight: 1, service, version, task, encrypted }))
+    });
+    let here = facts.tasks.values().flat_map(|local| local_endpoints(set, local));
+    let routed = gateway_network::endpoints(set, facts, &others);
+    remote.chain(here).chain(routed).chain(facts.tasks.values().filter_map(egress::endpoint)).collect()
+}
+
+/// Returns the endpoints of a local task in interface order. The first is `eth0` and carries the DNS traffic. The
+/// default route uses the ingress network, and otherwise the first network that is not internal.
+fn local_endpoints(set: &AssignmentSet, local: &LocalTask) -> Vec<(u32, Endpoint)> {
+    let open = |network: &NetworkId| set.networks.get(network).is_some_and(|view| !view.internal);
+    let gateway = local.endpoints.iter().filter(|it| open(&it.network)).min_by_key(|it| !it.is_late);
+    let first = usize::from(egress::is_needed(&local.endpoints));
+    let made = (first..).zip(&local.endpoints).filter_map(|(index, endpoint)| {
+        let vni = set.networks.get(&endpoint.network)?.vni.0;
+        let location = Location::Local(LocalEndpoint {
+            netns: local.netns.clone(),
+            ifname: format!("eth{index}"),
+            default_route: gateway == Some(endpoint),
+            dns_client: (index == 0).then_some(local.dns_client),
+            policy: local.policy.clone(),
+        });
+        let encrypted = is_protected_here(set, local, endpoint.network);
+        Some((endpoint.id.0, Endpoint { encrypted, ..local.endpoint(vni, endpoint.address, location) }))
+    });
+    made.collect()
+}
+
+type Backends = BTreeMap<(ServiceId, NetworkId), BTreeSet<u32>>;
+
+/// Returns the load balancer backends, grouped by service and network. A backend is a task endpoint that accepts new
+/// connections.
+///
+/// The managers clear `EndpointView::active` when a task fails its health check (`dispatch/node_view.rs` in
+/// `mesh_core`). For local tasks, this function also checks `facts`, because the agent sees a failure before the
+/// managers do.
+fn backends(set: &AssignmentSet, facts: &LocalFacts, present: &BTreeMap<u32, Endpoint>) -> Backends {
+    let mut serving = BTreeMap::<_, Vec<_>>::new();
+    for (id, view) in set.endpoints.iter().filter(|(id, _)| present.contains_key(&id.0)) {
+        if is_usable(view, facts) {
+            serving.entry((view.service, view.network)).or_default().push((id.0, view));
+        }
+    }
+    let choose = |((service, network), mut tasks): ((ServiceId, NetworkId), Vec<(u32, &EndpointView)>)| {
+        keep_best(&mut tasks, |(_, view)| view, set, facts);
+        if let Some(service) = set.services.get(&service) {
+            prefer_near(&mut tasks, |(_, view)| view, service, set, facts);
+        }
+        ((service, network), tasks.into_iter().map(|(id, _)| id).collect())
+    };
+    serving.into_iter().map(choose).collect()
+}
+
+/// Returns whether the endpoint can take new connections, at least as a last resort.
+pub(crate) fn is_usable(view: &EndpointView, facts: &LocalFacts) -> bool {
+    (view.active || view.is_failing)
+        && if view.node == facts.node.id {
+            facts.tasks.get(&view.task).is_some_and(|task| task.serving || task.is_failing)
+        } else {
+            !is_on_down_node(view, facts)
+        }
+}
+
+/// Drops the `tasks` on unreachable nodes or behind dead tunnels, then withdrawn canaries, and then those that have
+/// failed their last health check. Skips each step that would leave no task.
+pub(crate) fn keep_best<T>(
+    tasks: &mut Vec<T>,
+    view: fn(&T) -> &EndpointView,
+    set: &AssignmentSet,
+    facts: &LocalFacts,
+) {
+    prefer(tasks, |it| !is_lost(view(it), facts));
+    prefer(tasks, |it| !has_dead_tunnel(view(it), set, facts));
+    prefer(tasks, |it| !set.is_withdrawn(view(it).service, view(it).spec_version));
+    prefer(tasks, |it| view(it).active && facts.tasks.get(&view(it).task).is_none_or(|task| task.serving));
+}
+
+/// Keeps only the `tasks` in this node's zone, if there are any and the service prefers them.
+pub(crate) fn prefer_zone<T>(
+    tasks: &mut Vec<T>,
+    view: fn(&T) -> &EndpointView,
+    service: &ServiceView,
+    set: &AssignmentSet,
+    facts: &LocalFacts,
+) {
+    let zone = |node: NodeId| set.peers.get(&node)?.zone.as_ref();
+    if let Some(own) = zone(facts.node.id).filter(|_| service.balancing.prefers_zone(service.canary)) {
+        prefer(tasks, |it| zone(view(it).node) == Some(own));
+    }
+}
+
+/// Keeps only the `tasks` in this node's zone, and then those on this node, as far as the service prefers them.
+pub(crate) fn prefer_near<T>(
+    tasks: &mut Vec<T>,
+    view: fn(&T) -> &EndpointView,
+    service: &ServiceView,
+    set: &AssignmentSet,
+    facts: &LocalFacts,
+) {
+    prefer_zone(tasks, view, service, set, facts);
+    if service.balancing.prefer_local && service.canary.is_none() {
+        prefer(tasks, |it| view(it).node == facts.node.id);
+    }
+}
+
+fn vips(set: &AssignmentSet, backends: &Backends) -> Vec<Vip> {
+    let of_service = |(id, service): (&ServiceId, &ServiceView)| {
+        let id = *id;
+        let name = service.name.clone();
+        let vips = service.vips.clone().into_iter().filter_map(move |(network, address)| {
+            let vni = set.networks.get(&network)?.vni.0;
+            let backends = backends.get(&(id, network)).cloned().unwrap_or_default();
+            Some(Vip {
+                vni,
+                address,
+                service: name.clone(),
+                backends,
+                balancing: balancing_of(service),
+                proxied: is_proxied(set, service, network).then(|| Proxied {
+                    ports: service.requests.ports.keys().copied().collect(),
+                    policy: service.callers.clone(),
+                }),
+            })
+        });
+        vips.collect::<Vec<_>>()
+    };
+    set.services.iter().flat_map(of_service).collect()
+}
+
+fn published(
+    set: &AssignmentSet,
+    backends: &Backends,
+    present: &BTreeMap<u32, Endpoint>,
+) -> Vec<PublishedPort> {
+    let Some((ingress, _)) = set.networks.iter().find(|(_, view)| view.ingress) else { return Vec::new() };
+    let inactive = inactive(set, *ingress, backends, present);
+    let ports = set.services.iter().flat_map(|(id, service)| {
+        let everywhere = backends.get(&(*id, *ingress)).cloned().unwrap_or_default();
+        let is_here = |id: &u32| matches!(present[id].location, Location::Local(_));
+        let here: BTreeSet<u32> = everywhere.iter().copied().filter(is_here).collect();
+        let inactive = inactive.get(id).cloned().unwrap_or_default();
+        service.published.iter().filter_map(move |port| {
+            let backends = match port.mode {
+                port::PublishMode::Ingress => &everywhere,
+                // Skip this host-mode port, because the service has no backend on this node. Another service may be
+                // using the same port here.
+                port::PublishMode::Host if here.is_empty() => return None,
+                port::PublishMode::Host => &here,
+            };
+            Some(published_port(service, *port, backends.clone(), inactive.clone()))
+        })
+    });
+    ports.collect()
+}
+
+/// Returns the public ports that services with `mesh.allow` publish on the nodes `others` and `own`. A task can reach its
+/// own node from outside through the public address of a NAT (hairpinning, RFC 4787 section 6).
+fn guarded(set: &AssignmentSet, others: &BTreeMap<NodeId, IpAddr>, own: NodeId) -> Vec<GuardedPort> {
+    let mut nodes = BTreeMap::<ServiceId, BTreeSet<NodeId>>::new();
+    for view in set.endpoints.values().filter(|view| view.node == own || others.contains_key(&view.node)) {
+        nodes.entry(view.service).or_default().insert(view.node);
+    }
+    let addresses = |service: &ServiceId| {
+        let peers = nodes.get(service).into_iter().flatten().filter_map(|node| set.peers.get(node));
+        let data_path =
+            |peer: &PeerView| if let IpAddr::V4(address) = peer.address { Some(address) } else { None };
+        peers.flat_map(|peer| peer.addresses.iter().copied().chain(data_path(peer))).collect()
+    };
+    let mut guarded = Vec::new();
+    for (id, service) in &set.services {
+        let has_allow = |policy: &&Policy| policy.lists.iter().any(|list| list.label == Label::Allow);
+        let Some(policy) = service.clients.as_ref().filter(has_allow) else { continue };
+        guarded.extend(service.published.iter().filter(|port| !port.loopback_only).map(|port| GuardedPort {
+            published: port.published,
+            protocol: protocol_of(*port),
+            addresses: (port.mode == port::PublishMode::Host).then(|| addresses(id)),
+            policy: policy.clone(),
+        }));
+    }
+    guarded
+}
+
+/// Returns the inactive task endpoints in the ingress network, grouped by service. An endpoint is inactive if it does
+/// not accept new connections.
+fn inactive(
+    set: &AssignmentSet,
+    ingress: NetworkId,
+    backends: &Backends,
+    present: &BTreeMap<u32, Endpoint>,
+) -> BTreeMap<ServiceId, BTreeSet<u32>> {
+    let mut inactive = BTreeMap::<ServiceId, BTreeSet<u32>>::new();
+    for (id, view) in set.endpoints.iter().filter(|(_, view)| view.network == ingress) {
+        let serves = backends.get(&(view.service, ingress)).is_some_and(|backends| backends.contains(&id.0));
+        if !serves && present.contains_key(&id.0) {
+            inactive.entry(view.service).or_default().insert(id.0);
+        }
+    }
+    inactive
+}
+
+fn published_port(
+    service: &ServiceView,
+    port: PublishedView,
+    backends: BTreeSet<u32>,
+    inactive: BTreeSet<u32>,
+) -> PublishedPort {
+    PublishedPort {
+        published: port.published,
+        target: port.target,
+        protocol: protocol_of(port),
+        service: service.name.clone(),
+        backends,
+        balancing: balancing_of(service),
+        policy: service.clients.clone(),
+        inactive,
+        loopback_only: port.loopback_only,
+    }
+}
+
+fn protocol_of(port: PublishedView) -> Protocol {
+    match port.protocol {
+        port::Protocol::Tcp => Protocol::Tcp,
+        port::Protocol::Udp => Protocol::Udp,
+    }
+}
+
+fn balancing_of(service: &ServiceView) -> Balancing {
+    let method = service.balancing.method.map(|method| match method {
+        balancing::Method::RoundRobin => Method::RoundRobin,
+        balancing::Method::Maglev => Method::Maglev,
+        // Use round robin during a canary update. Canary tasks have few connections, so least-connections would send
+        // them more than their configured share of the traffic.
+        balancing::Method::LeastConnections if service.canary.is_some() => Method::RoundRobin,
+        balancing::Method::LeastConnections => Method::LeastConnections,
+    });
+    Balancing { method, affinity: service.balancing.affinity }
+}
+
+#[cfg(test)]
+mod tests;

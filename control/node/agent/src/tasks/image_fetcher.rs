@@ -1,0 +1,279 @@
+//! Downloads missing images. An image comes from another node if possible, with a manager relaying the data. Otherwise
+//! it is pulled from its registry.
+
+use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::{Arc, PoisonError, Weak};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use mesh_core::id::TaskId;
+use mesh_rpc::client::wait_for_channel;
+use mesh_rpc::proto::images_client::ImagesClient;
+use mesh_rpc::proto::{FetchImageRequest, ImageLoginRequest, Piece};
+use mesh_rpc::{IMAGE_BEGIN_TIMEOUT, IMAGE_MISSING_LAYER, IMAGE_SOURCE, MAX_CONCURRENT_IMAGE_FETCHES};
+use mesh_runtime::error::RuntimeError;
+use mesh_runtime::images::registries::Login;
+use mesh_runtime::images::transfer::{self, ForwardError, PART_TIMEOUT, Sender};
+use mesh_runtime::images::{Details, ImageError, Images};
+use tokio::sync::{Mutex, Semaphore, mpsc, watch};
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
+
+use crate::host::image_gc::FetchedImages;
+
+/// Timeout for obtaining a connection to a manager. It also applies to requesting registry credentials from the
+/// manager.
+const MANAGER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum time for the manager to find a node that has an image.
+const FIND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Timeout for receiving the first bytes of an image that a manager relays from another node. It is longer than the
+/// manager's own timeout, so that this node receives the manager's error instead of timing out.
+const FIRST_BYTE_TIMEOUT: Duration = IMAGE_BEGIN_TIMEOUT.saturating_add(PART_TIMEOUT);
+
+/// Maximum number of nodes to try for one image, so that a single faulty node cannot block the download.
+const MAX_SOURCES: usize = 2;
+
+/// An error in downloading an image to this node.
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    /// No other node has the image.
+    #[error("no other node has the image")]
+    NoSource,
+    /// No other node has the image, and pulling it from its registry failed.
+    #[error(transparent)]
+    Registry(RuntimeError),
+    /// No manager is connected, or the manager did not respond in time.
+    #[error("no manager is reachable from this node")]
+    NoManager,
+    /// The manager returned an error.
+    #[error("{}", .0.message())]
+    Manager(Status),
+    /// The transfer has stalled.
+    #[error("the image transfer stalled: no data for {} s", after.as_secs())]
+    Stalled {
+        /// The timeout that expired.
+        after: Duration,
+    },
+    /// Another node sent an invalid image or a different image.
+    #[error("another node sent an invalid image: {0}")]
+    InvalidImage(ImageError),
+    /// Both the transfer from another node and the pull from the registry failed.
+    #[error("{node}; {registry}")]
+    BothFailed {
+        /// The reason why the transfer from another node failed.
+        node: Box<Self>,
+        /// The reason why the registry pull failed.
+        registry: RuntimeError,
+    },
+    /// The local image store failed.
+    #[error(transparent)]
+    Store(#[from] RuntimeError),
+}
+
+impl FetchError {
+    /// Returns whether this error is the fault of the sending side. If so, a download from another source may succeed.
+    fn is_sender_error(&self) -> bool {
+        matches!(self, Self::Manager(_) | Self::Stalled { .. } | Self::InvalidImage(_))
+    }
+}
+
+/// A downloader for the images of this node's tasks.
+pub struct ImageFetcher {
+    images: Arc<dyn Images>,
+    fetched: FetchedImages,
+    manager: watch::Receiver<Option<Channel>>,
+    /// Locks that are held during downloads, so that concurrent tasks download an image or a base layer only once.
+    /// A key is either an image reference, or a source node's ID followed by a layer digest.
+    downloads: std::sync::Mutex<HashMap<String, Weak<Mutex<()>>>>,
+    /// Permits that limit the number of concurrent transfers from other nodes.
+    from_nodes: Semaphore,
+}
+
+impl ImageFetcher {
+    /// Creates a fetcher that stores images in `images`. `fetched` records the downloaded images for garbage
+    /// collection. `manager` is the connection to the current manager.
+    pub fn new(
+        images: Arc<dyn Images>,
+        fetched: FetchedImages,
+        manager: watch::Receiver<Option<Channel>>,
+    ) -> Self {
+        let from_nodes = Semaphore::new(MAX_CONCURRENT_IMAGE_FETCHES);
+        Self { images, fetched, manager, downloads: std::sync::Mutex::default(), from_nodes }
+    }
+
+    /// Downloads the image of a task that is assigned to this node, unless the image is already present. Fails if no
+    /// source provides the image or it cannot be stored.
+    ///
+    /// This method is cancel safe: a partial download leaves nothing behind.
+    pub async fn fetch(&self, task: TaskId, image: &str) -> Result<(), FetchError> {
+        let download_lock = self.download_lock(image);
+        let _guard = download_lock.lock().await;
+        if self.images.inspect(image).await.is_ok() {
+            return Ok(());
+        }
+        let before = self.images.list().await;
+        self.download(task, image).await?;
+        // Record the image for garbage collection only if its ID is new on this node. An image that was already here
+        // under another name may have been loaded by a user. Such an image must never be removed.
+        if let Ok(Details { summary, .. }) = self.images.inspect(image).await
+            && before.is_ok_and(|before| before.iter().all(|other| other.id != summary.id))
+            && let Err(error) = self.fetched.add(&summary, image).await
+        {
+            tracing::warn!(image, %error, "cannot register a fetched image for garbage collection; it will not be removed \
+                 automatically");
+        }
+        Ok(())
+    }
+
+    /// Downloads the image from another node, or otherwise from its registry.
+    async fn download(&self, task: TaskId, image: &str) -> Result<(), FetchError> {
+        // Wait until the limit on concurrent transfers allows another download. Get the manager connection afterwards,
+        // because this node may switch managers during the wait.
+        let permit = self.from_nodes.acquire().await;
+        let manager = wait_for_channel(&self.manager, MANAGER_TIMEOUT).await.ok_or(FetchError::NoManager)?;
+        let mut client = ImagesClient::new(manager);
+        let sent = self.fetch_from_nodes(&mut client, task, image).await;
+        drop(permit);
+        let node = match sent {
+            Err(FetchError::NoSource) => return self.pull(task, image, client).await,
+            // Fall back to the registry if copying the image from another node failed and the image reference has a
+            // digest. The digest guarantees that the registry serves the same image.
+            //
+            // For example, the copy can fail if the other node runs a Docker Engine with the containerd image store.
+            // Such an engine knows the image only by its registry digest.
+            Err(error) if error.is_sender_error() && image.contains('@') => Box::new(error),
+            done => return done,
+        };
+        self.pull(task, image, client).await.map_err(|error| match error {
+            FetchError::Registry(registry) => FetchError::BothFailed { node, registry },
+            other => other,
+        })
+    }
+
+    /// Tries up to `MAX_SOURCES` nodes in turn until one has sent the image.
+    ///
+    /// If another download is receiving the image's lowest missing layer from the same node, waits for that download
+    /// and then requests the remaining layers. Waits only once, because the source node may be stalled or malicious.
+    async fn fetch_from_nodes(
+        &self,
+        client: &mut ImagesClient<Channel>,
+        task: TaskId,
+        image: &str,
+    ) -> Result<(), FetchError> {
+        let (mut not_from, mut last) = (Vec::new(), FetchError::NoSource);
+        let mut may_wait = true;
+        while not_from.len() < MAX_SOURCES {
+            let layers = self.images.layers().await?;
+            let request = FetchImageRequest {
+                task_id: task.to_string(),
+                layers: layers.iter().flatten().map(ToString::to_string).collect(),
+                not_from: not_from.clone(),
+            };
+            let response = match timeout(FIND_TIMEOUT, client.fetch(request)).await {
+                Err(_) => return Err(FetchError::NoManager),
+                Ok(Err(status)) if status.code() == Code::NotFound => break,
+                Ok(response) => response.map_err(FetchError::Manager)?,
+            };
+            let header = |name| response.metadata().get(name).and_then(|value| value.to_str().ok());
+            let from = header(IMAGE_SOURCE).unwrap_or_default().to_owned();
+            // Declare the guard outside the `if`, so that the layer stays locked until the image has been received.
+            let (layer_lock, layer_guard);
+            if may_wait
+                && layers.is_some()
+                && let Some(layer) = header(IMAGE_MISSING_LAYER)
+            {
+                // A malicious source node can report any layer digest. Use separate locks for each source node, so that
+                // such a node cannot hold a lock that downloads from other nodes need.
+                layer_lock = self.download_lock(&format!("{from} {layer}"));
+                layer_guard = layer_lock.try_lock();
+                // Another download may have stored the layer while this request was in flight.
+                if layer_guard.is_err()
+                    || self.images.layers().await?.iter().flatten().any(|stored| stored.to_string() == layer)
+                {
+                    tracing::info!(%task, image, layer, "waiting for another download of a shared layer");
+                    drop((response, layer_guard));
+                    drop(layer_lock.lock().await);
+                    may_wait = false;
+                    continue;
+                }
+            }
+            tracing::info!(%task, image, from, "downloading an image from another node");
+            last = match self.receive(response.into_inner(), image).await {
+                Err(error) if error.is_sender_error() => error,
+                done => return done,
+            };
+            tracing::warn!(%task, image, from, error = %last, "image download from another node failed");
+            not_from.push(from);
+        }
+        Err(last)
+    }
+
+    /// Streams an image archive from another node into the local store.
+    async fn receive(&self, archive: Streaming<Piece>, image: &str) -> Result<(), FetchError> {
+        let (sender, receiver) = transfer::channel();
+        let (sent, taken) = tokio::join!(send(archive, sender), self.images.receive(receiver, image));
+        // Check for a transfer error first. A failed transfer also makes the image store fail, so the transfer error is
+        // the real cause.
+        sent?;
+        match taken {
+            Err(RuntimeError::Image(error)) if is_invalid_image(&error) => {
+                Err(FetchError::InvalidImage(error))
+            }
+            taken => Ok(taken.map(drop)?),
+        }
+    }
+
+    /// Pulls the image from its registry with the credentials of the task's service.
+    async fn pull(
+        &self,
+        task: TaskId,
+        image: &str,
+        mut client: ImagesClient<Channel>,
+    ) -> Result<(), FetchError> {
+        let result =
+            timeout(MANAGER_TIMEOUT, client.login(ImageLoginRequest { task_id: task.to_string() })).await;
+        let response = result.map_err(|_| FetchError::NoManager)?.map_err(FetchError::Manager)?;
+        tracing::info!(%task, image, "pulling an image from its registry");
+        let (steps, _) = mpsc::unbounded_channel();
+        let login = Login::from_json(&response.into_inner().login).unwrap_or_default();
+        self.images.pull(image, login, steps).await.map_err(FetchError::Registry)
+    }
+
+    /// Returns the lock that serializes the downloads with this `key`. See [`Self::downloads`].
+    fn download_lock(&self, key: &str) -> Arc<Mutex<()>> {
+        let mut downloads = self.downloads.lock().unwrap_or_else(PoisonError::into_inner);
+        downloads.retain(|_, download_lock| download_lock.strong_count() > 0);
+        let download_lock = downloads.get(key).and_then(Weak::upgrade).unwrap_or_default();
+        downloads.insert(key.to_owned(), Arc::downgrade(&download_lock));
+        download_lock
+    }
+}
+
+/// Returns whether the image store rejected an image because the received data was invalid. Downloading the image from
+/// another node may then succeed.
+fn is_invalid_image(error: &ImageError) -> bool {
+    matches!(
+        error,
+        ImageError::Archive { .. }
+            | ImageError::Digest { .. }
+            | ImageError::Layer { .. }
+            | ImageError::Manifest { .. }
+            | ImageError::Transfer { .. }
+    )
+}
+
+async fn send(archive: Streaming<Piece>, sender: Sender) -> Result<(), FetchError> {
+    let mut parts = pin!(archive.map(|piece| piece.map(|piece| piece.data.into())).peekable());
+    let begun = timeout(FIRST_BYTE_TIMEOUT, parts.as_mut().peek()).await;
+    begun.map_err(|_| FetchError::Stalled { after: FIRST_BYTE_TIMEOUT })?;
+    // Forward the image archive to the local image store. Return `Ok` even if the store stops reading early, because
+    // the store then reports its own error.
+    sender.forward(&mut parts).await.map(drop).map_err(|cut| match cut {
+        ForwardError::Stalled => FetchError::Stalled { after: PART_TIMEOUT },
+        ForwardError::Lost(status) => FetchError::Manager(status),
+    })
+}
