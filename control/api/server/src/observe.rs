@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
+use mesh_agent::network::recorder::TrafficRecorder;
 use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, PeerPath, Vip};
 use mesh_dataplane::Dataplane;
 use mesh_dns::question::{Explanation, Question};
@@ -32,7 +33,6 @@ use tokio::sync::watch::Receiver;
 
 use self::flows::query::FlowQuery;
 use self::metrics::Metrics;
-use self::traffic::recorder::TrafficRecorder;
 use crate::cluster::ClusterBackend;
 use crate::error::ApiError;
 

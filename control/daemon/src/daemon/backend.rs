@@ -10,6 +10,7 @@ use futures_util::stream::BoxStream;
 use mesh_agent::helpers::request_proxy::bypass_advice;
 use mesh_agent::host::image_gc::FetchedImages;
 use mesh_agent::host::node_description::hostname;
+use mesh_agent::network::recorder::TrafficRecorder;
 use mesh_api::engine::system::MapUsage;
 use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, PeerPath, Vip};
 use mesh_api_server::backend::{
@@ -22,7 +23,6 @@ use mesh_api_server::observe::diagnostics;
 use mesh_api_server::observe::flows::query::FlowQuery;
 use mesh_api_server::observe::flows::{node as flows, requests};
 use mesh_api_server::observe::metrics::Metrics;
-use mesh_api_server::observe::traffic::recorder::TrafficRecorder;
 use mesh_api_server::observe::{paths, view};
 use mesh_api_server::standalone::StandaloneContainers;
 use mesh_core::encryption::Stage;

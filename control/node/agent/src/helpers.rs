@@ -2,6 +2,7 @@
 
 pub mod encryption;
 pub mod gateway;
+pub mod proxy_reports;
 pub mod request_proxy;
 pub(crate) mod tunnel_health;
 mod upstream;

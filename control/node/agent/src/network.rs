@@ -16,6 +16,7 @@ mod kept_addresses;
 pub mod node_network;
 pub mod reachability;
 pub mod reconciler;
+pub mod recorder;
 pub(crate) mod renderer;
 pub(crate) mod weights;
 

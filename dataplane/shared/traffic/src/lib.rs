@@ -6,7 +6,7 @@
 //!                                                     +-> canary analysis on the leader
 //! ```
 //!
-//! `control/api/server/src/observe/traffic/recorder.rs` feeds the [`History`] on each node.
+//! `control/node/agent/src/network/recorder.rs` feeds the [`History`] on each node.
 //! `docs/guides/service-map.md` describes the map for users.
 //!
 //! # Examples

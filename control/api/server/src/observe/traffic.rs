@@ -1,9 +1,8 @@
-//! Handlers for the service map. The leader queries the [`recorder`] of every node and adds up the results.
+//! Handlers for the service map. The leader queries the [recorder](mesh_agent::network::recorder) of every node and
+//! adds up the results.
 //!
 //! An *edge* of the map is the traffic from one caller to one port of a target.
 
-pub mod proxies;
-pub mod recorder;
 mod tasks;
 #[cfg(test)]
 mod tests;
@@ -18,6 +17,7 @@ use axum::Json as JsonResponse;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use futures_util::{StreamExt, stream};
+use mesh_agent::network::recorder::Recording;
 use mesh_api::engine::service::NAMESPACE_LABEL;
 use mesh_api::map::{
     EdgeRequests, EdgeTraffic, MapEdge, MapParty, MethodTraffic, ServiceMap, TrafficHistory, TrafficMinute,
@@ -32,7 +32,6 @@ use mesh_traffic::{Counts, Edge, EdgeReport, HISTORY_SECS, METHODS_MAX, MINUTE_S
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use self::recorder::Recording;
 use super::ObserveApi;
 use crate::cluster::ClusterApi;
 use crate::cluster::nodes::{NodeError, decode};

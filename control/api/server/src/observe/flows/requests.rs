@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
+use mesh_agent::helpers::proxy_reports::{Gateway, Proxy, RequestProxy};
 use mesh_api::mesh::Flow;
 use mesh_convert::time_text;
 use mesh_dataplane::Dataplane;
@@ -19,7 +20,6 @@ use tokio::time::{Instant, sleep};
 use super::node::{EVENTS_MAX, PERIOD};
 use super::query::FlowQuery;
 use super::warning;
-use crate::observe::traffic::proxies::{Gateway, Proxy, RequestProxy};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Length in bytes at which a name is cut. Six names and a path must fit in [`super::cluster::FLOW_MAX`].

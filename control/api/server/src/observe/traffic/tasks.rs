@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mesh_agent::helpers::proxy_reports::PROXIED_PORT;
 use mesh_api::human::short_task_name;
 use mesh_api::map::{MapEdge, Skew, TaskTraffic};
 use mesh_core::object::TaskState;
@@ -35,7 +36,7 @@ pub(super) fn summarize(
     let mut totals = BTreeMap::<_, Counts>::new();
     let mut proxied = BTreeMap::<_, Counts>::new();
     for report in reports {
-        if report.edge.port == super::proxies::PROXIED_PORT {
+        if report.edge.port == PROXIED_PORT {
             proxied.entry(report.edge.target.to_string()).or_default().add(&report.counts);
         }
         totals.entry(report.edge.target.to_string()).or_default().add(&report.counts);

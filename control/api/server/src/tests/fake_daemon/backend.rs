@@ -233,7 +233,7 @@ impl ObserveBackend for FakeDaemon {
         Err(ApiError::NotManager)
     }
 
-    fn traffic(&self) -> Result<Option<crate::observe::traffic::recorder::TrafficRecorder>, ApiError> {
+    fn traffic(&self) -> Result<Option<mesh_agent::network::recorder::TrafficRecorder>, ApiError> {
         Ok(None)
     }
 

@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::proxies::ProxyReader;
+use crate::helpers::proxy_reports::ProxyReader;
 
 /// Time between two periodic readings of the eBPF counters. [`TrafficRecorder::read`] also reads them on demand.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

@@ -35,10 +35,10 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(200);
 const LIMITS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The port of a proxy's edges to tasks. It separates them from the kernel's, which count all statuses below 500 as 2xx.
-pub(super) const PROXIED_PORT: u16 = 1;
+pub const PROXIED_PORT: u16 = 1;
 
 /// The differences between the two proxies.
-pub(crate) trait Proxy: Metered + Send + Sync + 'static {
+pub trait Proxy: Metered + Send + Sync + 'static {
     /// Whether the dataplane counts the proxy's open connections. Otherwise, the requests in flight stand for them.
     const HAS_TRACKED_CONNECTIONS: bool;
     /// The highest group of outside clients that the proxy may report.
@@ -53,8 +53,8 @@ pub(crate) trait Proxy: Metered + Send + Sync + 'static {
     fn record_limit(owner: String);
 }
 
-pub(crate) type Gateway = gateway::client::Launch;
-pub(crate) type RequestProxy = request_proxy::client::Launch;
+pub type Gateway = gateway::client::Launch;
+pub type RequestProxy = request_proxy::client::Launch;
 
 impl Proxy for Gateway {
     const HAS_TRACKED_CONNECTIONS: bool = false;
@@ -120,7 +120,7 @@ impl ProxyReader {
     }
 
     /// Returns the traffic since the previous call. The first call returns none, because the traffic's age is unknown.
-    pub(super) async fn read(&mut self) -> Vec<Sample> {
+    pub(crate) async fn read(&mut self) -> Vec<Sample> {
         let [gateway, requests] = &mut self.feeds;
         let (mut samples, more) = tokio::join!(
             gateway.read::<Gateway>(&self.run_dir),
@@ -131,7 +131,7 @@ impl ProxyReader {
     }
 
     /// Returns the requests that were in flight at the last reading.
-    pub(super) fn gauges(&self) -> impl Iterator<Item = Sample> {
+    pub(crate) fn gauges(&self) -> impl Iterator<Item = Sample> {
         self.feeds.iter().flat_map(|feed| &feed.gauges).cloned()
     }
 }
