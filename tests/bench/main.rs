@@ -17,7 +17,7 @@ mod packets;
 mod peers;
 mod policy;
 mod requests;
-mod schedule;
+mod scheduler;
 mod services;
 mod swarm;
 mod table;
@@ -69,8 +69,8 @@ const PARTS: [Part; 21] = [
     ("dataplane: verifier complexity", "", packets::verifier),
     ("dataplane: fast path time per packet", "target", packets::fast_path),
     ("dataplane: 10,000 services", "others", services::many),
-    ("control plane: scheduler", "Swarm", schedule::scheduler),
-    ("control plane: simulated cluster", "Swarm", schedule::simulation),
+    ("control plane: scheduler", "Swarm", scheduler::scheduler),
+    ("control plane: simulated cluster", "Swarm", scheduler::simulation),
     ("control plane: one manager", "Swarm", control::one_manager),
     ("control plane: three managers", "Swarm", control::three_managers),
     ("control plane: task startup", "Swarm", control::tasks),

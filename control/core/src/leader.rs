@@ -43,7 +43,7 @@ use crate::draft::{Batch, Draft};
 use crate::id::{Entropy, NodeId, SessionId};
 use crate::orchestrate::Orchestrator;
 use crate::refusal::Refusal;
-use crate::schedule::Scheduler;
+use crate::scheduler::Scheduler;
 use crate::store::{Change, Delta, History, Object, Store};
 use crate::text;
 use crate::time::Timestamp;

@@ -47,7 +47,7 @@ mod requests;
 pub mod roles;
 pub mod routes;
 pub mod runtime_support;
-mod schedule;
+mod scheduler;
 pub mod secret;
 pub mod spec;
 pub mod store;

@@ -1,11 +1,11 @@
 //! The objects in the store. Each combines a user's spec with the state that managers assign and agents report.
 
 mod certificate;
+mod cron;
 mod local_data;
 mod network;
 mod node;
 mod release;
-mod schedule;
 mod task_state;
 mod volume;
 mod volume_set;
@@ -30,11 +30,11 @@ use crate::version::ClusterVersion;
 pub use certificate::{
     AcmeAccount, Cause, Certificate, CertificateView, Failure, HttpsKeys, Issued, Issuer, Order, Resolution,
 };
+pub use cron::{EndedRun, ScheduleStatus};
 pub use local_data::{AnonymousVolumes, DirectoryPin, LocalData};
 pub use network::{GATEWAY_NETWORK, Network, TaskEndpoint};
 pub use node::{ADDRESS_PROOF_VERSION, ManagerStatus, Node, NodeDescription, NodeState, NodeStatus};
 pub use release::{RELEASE_VERSION, Release};
-pub use schedule::{EndedRun, ScheduleStatus};
 pub use task_state::{ContainerStatus, Health, TaskDeparture, TaskState, TaskStatus};
 pub(crate) use volume::VOLUME_NAME_MAX;
 pub use volume::{

@@ -15,6 +15,7 @@
 //! 7. The runs of scheduled jobs: [`timetable`], [`scheduled`].
 
 pub(crate) mod canary;
+pub(crate) mod cron;
 mod dependencies;
 mod global;
 mod job;
@@ -25,7 +26,6 @@ mod replicated;
 mod restart;
 mod restart_policy;
 pub(crate) mod revive;
-pub(crate) mod scheduled;
 mod slot;
 mod slot_operations;
 mod slot_reconciler;
@@ -204,7 +204,7 @@ impl Orchestrator {
             self.plan_slot(draft, slot);
         }
         job::start_queued_jobs(&mut self.queue, draft);
-        scheduled::plan(&mut self.queue, draft, self.updater.takeover);
+        cron::plan(&mut self.queue, draft, self.updater.takeover);
         self.updater.plan(draft);
     }
 

@@ -36,9 +36,9 @@ use crate::error::DaemonError;
 use crate::host_shutdown;
 use crate::keys::{Keys, LockedKeys, Stored};
 use crate::manager_lifecycle::{self, ActiveManager, FIRST_MANAGER, ManagerPhase, ManagerStart};
-use crate::recovery;
 use crate::runtime_choice::{self, NodeRuntime};
 use crate::state::{Membership, StateDir};
+use crate::stored_identity;
 
 /// Maximum time that a join request waits for admission, and again for a session. After the timeout, a new node keeps
 /// trying in the background. A node that is rejoining with an expired certificate gives up.
@@ -97,14 +97,14 @@ impl Daemon {
     pub async fn open(config: Config) -> Result<Self, DaemonError> {
         let state = StateDir::new(config.data_dir.clone());
         let api = RemoteApi::default();
-        let status = match recovery::load_membership(&state)? {
+        let status = match stored_identity::load_membership(&state)? {
             Some(membership) if membership.leaving => {
                 tracing::info!("resuming an interrupted attempt to leave the cluster");
                 active_node::clear(&config, None).await;
                 state.forget()?;
                 Status::Inactive
             }
-            Some(membership) => match recovery::load_keys(&state, &membership)? {
+            Some(membership) => match stored_identity::load_keys(&state, &membership)? {
                 Stored::Open(keys) => {
                     let membership = apply_flags(&config, &state, membership).await?;
                     let member =

@@ -5,6 +5,7 @@
 
 mod container;
 pub mod container_lists;
+mod cron;
 mod generic_resource;
 pub mod health;
 pub mod lists;
@@ -14,7 +15,6 @@ mod requests;
 mod resources;
 mod restart;
 pub mod scale;
-mod schedule;
 pub mod secret_config;
 mod update;
 mod wait;
@@ -51,7 +51,7 @@ pub struct SpecFlags {
     #[command(flatten)]
     restart: restart::RestartFlags,
     #[command(flatten)]
-    schedule: schedule::ScheduleFlags,
+    schedule: cron::ScheduleFlags,
     #[command(flatten)]
     requests: requests::RequestFlags,
     #[command(flatten, next_help_heading = "Update")]

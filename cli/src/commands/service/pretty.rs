@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use jiff::Timestamp;
 use mesh_api::engine::container_spec::{ContainerSpec, Healthcheck, LogDriver, Mount};
-use mesh_api::engine::schedule::ScheduleStatus;
+use mesh_api::engine::cron::ScheduleStatus;
 use mesh_api::engine::service::{
     Endpoint, JobStatus, Placement, ResourceAmount, Service, ServiceMode, TaskSpec, UpdateConfig,
     UpdateStatus,

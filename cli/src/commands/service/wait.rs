@@ -12,7 +12,7 @@ mod watch_state;
 
 use std::time::Duration;
 
-use mesh_api::engine::schedule::ScheduleStatus;
+use mesh_api::engine::cron::ScheduleStatus;
 use mesh_api::engine::service::{Obstacle, Service, UpdateStatus};
 use mesh_api::human::short_task_name;
 use mesh_api::mesh::WatchEvent;

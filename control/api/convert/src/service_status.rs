@@ -1,7 +1,7 @@
 //! Converts a service's status: update, job and rebalance progress, and task counts.
 
 use mesh_api::engine::Version;
-use mesh_api::engine::schedule::{EndedRun, ScheduleStatus as WireSchedule};
+use mesh_api::engine::cron::{EndedRun, ScheduleStatus as WireSchedule};
 use mesh_api::engine::service::Rebalance as WireRebalance;
 use mesh_api::engine::service::{JobStatus as WireJob, ServiceStatus, UpdateStatus as WireUpdate};
 use mesh_core::object::{

@@ -18,6 +18,7 @@
 mod acme;
 mod cluster;
 mod container;
+mod cron;
 mod declaration;
 mod duration;
 mod gateway;
@@ -25,19 +26,18 @@ mod internal;
 mod parsed;
 mod requests;
 mod route;
-mod schedule;
 mod service;
 mod value;
 
 pub use self::acme::{LETS_ENCRYPT, LETS_ENCRYPT_STAGING};
 pub use self::cluster::*;
 pub use self::container::*;
+pub use self::cron::{Overlap, Schedule};
 pub use self::declaration::{Declaration, Declared, FromLabels, LabelError, Problem, Scope, route_option};
 pub use self::duration::duration;
 pub use self::gateway::*;
 pub use self::internal::*;
 pub use self::parsed::{Parsed, SCOPES, hint};
 pub use self::route::*;
-pub use self::schedule::{Overlap, Schedule};
 pub use self::service::*;
 pub use self::value::{Labels, Value, ValueError, excerpt};

@@ -13,7 +13,7 @@ use minicbor::{Decode, Encode};
 
 use crate::duration::duration;
 use crate::requests;
-use crate::schedule::{Overlap, Schedule, time_zone};
+use crate::scheduler::{Overlap, Schedule, time_zone};
 use crate::value::{Value, ValueError};
 
 crate::labels!(ServiceValues for Service including routes: crate::Routes {

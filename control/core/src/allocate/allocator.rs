@@ -1,7 +1,7 @@
 //! The leader's allocator, which assigns IP addresses to `New` tasks and moves them to `Pending`. It also adds
 //! existing tasks to the ingress or gateway network when their service gets its first published port or route.
 //!
-//! The scheduler (`schedule.rs`) then places the pending tasks on nodes.
+//! The scheduler (`scheduler.rs`) then places the pending tasks on nodes.
 
 use std::collections::BTreeSet;
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::{find, validate, volume_scope};
 use crate::id::{Entropy, ServiceId};
 use crate::object::{JobStatus, Meta, Release, Service, ServiceEndpoint, VOLUME_IDENTITY_VERSION};
-use crate::orchestrate::{scheduled, spec_change, timetable};
+use crate::orchestrate::{cron, spec_change, timetable};
 use crate::port::{Port, Protocol};
 use crate::refusal::Refusal;
 use crate::spec::ServiceSpec;
@@ -134,8 +134,8 @@ pub fn rollback_service(
 pub fn run_job(store: &Store, id: ServiceId, now: Timestamp) -> Result<(JobStatus, Transaction), Refusal> {
     let old = find::service(store, id)?;
     let mut service = Service::clone(old);
-    scheduled::end_lost_run(store, &mut service, now);
-    let is_busy = scheduled::is_busy(store, &service);
+    cron::end_lost_run(store, &mut service, now);
+    let is_busy = cron::is_busy(store, &service);
     service.begin_run(None, now);
     let reason = match service.job {
         None => "it is not a job; use `meshctl service update --force` to restart its tasks",

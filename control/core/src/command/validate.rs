@@ -3,9 +3,9 @@
 //! Every error names the invalid field. Requests from the API have already passed the conversion in
 //! `control/api/convert`, which reports errors with Docker's field names.
 
+mod cron;
 mod health;
 mod options;
-mod schedule;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -127,7 +127,7 @@ pub(super) fn service(
     service_labels(spec, stored, cluster)?;
     spec.network_options.values().try_for_each(|options| labels(options, "network driver options"))?;
     mode(spec.mode)?;
-    schedule::check(spec)?;
+    cron::check(spec)?;
     crate::routes::check_options(spec, stored)?;
     crate::requests::check(spec, stored)?;
     if spec.mode.is_job() {

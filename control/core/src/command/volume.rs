@@ -5,7 +5,7 @@ use crate::id::{Entropy, NodeId, VolumeId, VolumeSetId};
 use crate::label::VolumeScope;
 use crate::object::{CopyState, MovePhase, ScopeOrigin, Stamp, StampAction, Volume, VolumeSet};
 use crate::refusal::Refusal;
-use crate::schedule::{is_suitable, takes_tasks};
+use crate::scheduler::{is_suitable, takes_tasks};
 use crate::store::{Expect, Key, Object, StampOrder, Store, Transaction, VolumeGroup, Write};
 use crate::text::{MESSAGE_MAX, sanitize_text};
 use crate::time::Timestamp;

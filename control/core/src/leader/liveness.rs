@@ -12,7 +12,7 @@
 //!    `slot_reconciler::reconcile` sets a timer for `replace_at`.
 //! 3. At that time `task_facts::is_lost` becomes true. The reconciler retires each task, and `restart::restart` creates
 //!    its replacement. Tasks with local volumes wait for their node instead, and global tasks are only retired.
-//! 4. The allocator gives the replacement its addresses, the scheduler (`schedule.rs`) picks a node, and the
+//! 4. The allocator gives the replacement its addresses, the scheduler (`scheduler.rs`) picks a node, and the
 //!    dispatcher (`dispatch.rs`) sends the task to that node's agent.
 
 use std::collections::{BTreeMap, BTreeSet};

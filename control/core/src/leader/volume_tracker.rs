@@ -13,7 +13,7 @@ use crate::draft::Draft;
 use crate::id::{NodeId, VolumeId};
 use crate::label::VolumeScope;
 use crate::object::{CopyState, Node, ScopeOrigin, Stamp, StampAction, Task, TaskState, Volume};
-use crate::schedule::Scheduler;
+use crate::scheduler::Scheduler;
 use crate::spec::Role;
 use crate::store::{Change, Delta, Store, VolumeObstacle};
 use crate::time::Timestamp;

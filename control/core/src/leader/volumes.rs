@@ -19,7 +19,7 @@ use crate::id::{NodeId, ServiceId, TaskId, VolumeSetId};
 use crate::label::VolumeScope;
 use crate::object::{MovePhase, Task, TaskState, VolumeMove, VolumeSet};
 use crate::orchestrate::monitor_period;
-use crate::schedule::Scheduler;
+use crate::scheduler::Scheduler;
 use crate::spec::Availability;
 use crate::store::{Change, Delta, Store, VolumeGroup};
 use crate::time::Timestamp;

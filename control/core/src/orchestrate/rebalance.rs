@@ -17,7 +17,7 @@ use super::update_status::{is_paused, is_updating};
 use crate::draft::Draft;
 use crate::id::{NodeId, TaskId};
 use crate::object::{Node, Rebalance, Service, Task, TaskState};
-use crate::schedule::is_suitable;
+use crate::scheduler::is_suitable;
 use crate::spec::UpdateOrder;
 use crate::store::Store;
 

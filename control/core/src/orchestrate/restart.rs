@@ -20,7 +20,7 @@ use crate::object::{Service, Task, TaskState};
 pub(super) const VOLUME_RETRY: Duration = Duration::from_millis(200);
 
 /// Creates the replacement for `last` if the restart policy allows it. `last` is the newest task of the replica `slot`.
-/// The new task then goes to the address allocator and the scheduler (`schedule.rs`).
+/// The new task then goes to the address allocator and the scheduler (`scheduler.rs`).
 pub(super) fn restart(
     queue: &mut WorkQueue,
     draft: &mut Draft<'_>,

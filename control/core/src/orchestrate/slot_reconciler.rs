@@ -22,7 +22,7 @@ use super::update_status::{is_paused, order};
 use super::work_queue::WorkQueue;
 use crate::draft::Draft;
 use crate::object::{AllocatedPort, Service, StampAction, Task, TaskState, VolumeSet};
-use crate::schedule::is_suitable;
+use crate::scheduler::is_suitable;
 use crate::spec::{Availability, UpdateOrder};
 use crate::store::Store;
 

@@ -7,7 +7,7 @@ use crate::draft::Draft;
 use crate::id::ServiceId;
 use crate::object::{Node, NodeState};
 use crate::orchestrate::Orchestrator;
-use crate::schedule::Scheduler;
+use crate::scheduler::Scheduler;
 use crate::spec::ServiceSpec;
 use crate::store::{Change, Delta, Store, Transaction, Write};
 use crate::time::Timestamp;

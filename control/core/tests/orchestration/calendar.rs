@@ -12,7 +12,7 @@ use mesh_core::object::{ScheduleStatus, TaskState};
 use mesh_core::testing::VirtualCluster;
 use mesh_core::time::Timestamp;
 
-use crate::scheduled::{NEW_YEAR, cluster, ending, spec, status};
+use crate::cron::{NEW_YEAR, cluster, ending, spec, status};
 
 const HOUR: i64 = 60;
 const DAY: i64 = 24 * HOUR;

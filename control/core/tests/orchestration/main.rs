@@ -14,11 +14,11 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 mod calendar;
+mod cron;
 mod disks;
 mod images;
 mod rules;
 mod scenario;
-mod scheduled;
 mod sweep;
 
 /// Number of random scenarios to run by default. With `MESH_LONG` set (`make test-full`), `SEEDS_LONG` applies instead.

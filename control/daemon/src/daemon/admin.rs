@@ -18,8 +18,8 @@ use crate::active_node::{self, ActiveNode};
 use crate::error::DaemonError;
 use crate::keys::Keys;
 use crate::manager_lifecycle::{ActiveManager, ManagerStart};
-use crate::recovery;
 use crate::state::Membership;
+use crate::stored_identity;
 
 impl Daemon {
     /// Reports what `--force-new-cluster` would keep and drop, without performing it. The manager is stopped while its
@@ -80,8 +80,8 @@ impl Daemon {
                 Status::Inactive | Status::Joining { .. } => return Err(DaemonError::NoCluster),
             };
             let keys = locked.keys.unlock(&key?);
-            let keys =
-                keys.map_err(|error| recovery::key_error(&self.inner.state, &locked.membership, error))?;
+            let keys = keys
+                .map_err(|error| stored_identity::key_error(&self.inner.state, &locked.membership, error))?;
             match std::mem::replace(&mut *status, Status::Changing) {
                 Status::Locked(locked) => (locked, keys),
                 other => {

@@ -20,8 +20,8 @@ use super::setup::{listen, random_raft_id};
 use super::supervisor::{ManagerProcess, ManagerSupervisor};
 use super::{ActiveManager, ManagerPhase, ManagerStart};
 use crate::error::DaemonError;
-use crate::recovery;
 use crate::state::Membership;
+use crate::stored_identity;
 
 /// Delay before a manager starts if its saved Raft state may be outdated.
 ///
@@ -133,7 +133,7 @@ impl ManagerSupervisor {
                 if peer_view.others_are_majority(0) {
                     return self.rejoin_as_new_member(&error.to_string(), true).await;
                 }
-                self.hold(&recovery::corrupt_raft_message(&self.node.state, &error), HOLD_DURATION);
+                self.hold(&stored_identity::corrupt_raft_message(&self.node.state, &error), HOLD_DURATION);
                 return Ok(());
             }
             Err(error) => {

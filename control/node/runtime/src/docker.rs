@@ -13,6 +13,7 @@
 //! The runtime manages only the containers that have its [`LABEL_OWNER`] label. If Docker's `live-restore` option is
 //! off, restarting the engine kills these containers.
 
+mod adopt;
 mod config;
 mod copy;
 mod create;
@@ -25,7 +26,6 @@ mod images;
 mod logs;
 mod memory_files;
 mod provisioner;
-mod recover;
 mod release;
 pub(crate) mod support;
 mod task_dir;
@@ -141,8 +141,8 @@ impl DockerRuntime {
             sweeps: watch::Sender::default(),
             config,
         });
-        recover::adopt_tasks(&inner).await?;
-        recover::start_sweeper(&inner);
+        adopt::adopt_tasks(&inner).await?;
+        adopt::start_sweeper(&inner);
         Ok(Self { inner })
     }
 

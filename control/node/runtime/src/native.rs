@@ -5,8 +5,9 @@
 //!    (`oci`), which isolates the task. The shim stays as the parent of the task's main process.
 //! 3. The daemon waits for the shim to exit with a pidfd (`exit_watcher`).
 //!
-//! All state is on disk, so a restarted daemon adopts running tasks and removes incomplete ones (`recover`).
+//! All state is on disk, so a restarted daemon adopts running tasks and removes incomplete ones (`adopt`).
 
+mod adopt;
 mod attach;
 mod bundle;
 pub(crate) mod cgroup;
@@ -26,7 +27,6 @@ pub(crate) mod process;
 mod processes;
 pub(crate) mod provisioner;
 mod pull;
-mod recover;
 mod rootfs;
 mod secret_files;
 pub(crate) mod shim;
@@ -163,7 +163,7 @@ impl NativeRuntime {
         let exe = config.exe.clone();
         let (provisioner, found) = blocking(move || {
             let provisioner = Provisioner::open(&config)?;
-            let found = recover::recover_tasks(&provisioner)?;
+            let found = adopt::adopt_tasks(&provisioner)?;
             Ok((provisioner, found))
         })
         .await?;

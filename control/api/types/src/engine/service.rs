@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 
 use super::container_spec::{ContainerSpec, LogDriver};
+use super::cron::ScheduleStatus;
 use super::generic::GenericResource;
-use super::schedule::ScheduleStatus;
 use super::{Map, Version};
 use crate::blank;
 

@@ -1,4 +1,4 @@
-//! The state of a scheduled job. `orchestrate/timetable.rs` and `orchestrate/scheduled.rs` advance it.
+//! The state of a scheduled job. `orchestrate/timetable.rs` and `orchestrate/cron.rs` advance it.
 
 use minicbor::{Decode, Encode};
 

@@ -1,4 +1,4 @@
-//! Recovers the tasks that were started before the daemon restarted, using their state files.
+//! Adopts the tasks that were started before the daemon restarted, using their state files.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ pub struct Recovered {
 }
 
 /// Returns the recoverable tasks and removes all others. A failed removal is logged and retried at the next start.
-pub fn recover_tasks(provisioner: &Provisioner) -> Result<Vec<(TaskRecord, Recovered)>, RuntimeError> {
+pub fn adopt_tasks(provisioner: &Provisioner) -> Result<Vec<(TaskRecord, Recovered)>, RuntimeError> {
     let (mut found, mut layers) = (Vec::new(), BTreeSet::new());
     for task in provisioner.known_tasks()? {
         match missing_if_corrupt(recover_task(provisioner, task), "removing the task")? {
