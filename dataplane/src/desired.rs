@@ -350,8 +350,8 @@ pub struct Vip {
     pub proxied: Option<Proxied>,
 }
 
-/// The TCP ports of a VIP whose new connections go to the request proxy while it listens. The proxy may connect to these
-/// ports of every endpoint of the VIP's service.
+/// The TCP ports of a VIP whose new connections go to the request proxy while it listens. The proxy may connect to
+/// these ports of every endpoint of the VIP's service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proxied {
     pub ports: BTreeSet<u16>,

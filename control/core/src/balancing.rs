@@ -1,8 +1,8 @@
 //! Load-balancing options of a service.
 //!
 //! The options are service labels, so changing them does not replace any task. They reach the nodes in
-//! [`ServiceView`](crate::assignment::ServiceView), and `control/node/agent/src/network/desired_network.rs` passes them to the
-//! dataplane.
+//! [`ServiceView`](crate::assignment::ServiceView), and `control/node/agent/src/network/desired_network.rs` passes them
+//! to the dataplane.
 
 use minicbor::{Decode, Encode};
 

@@ -473,7 +473,8 @@ impl Task {
         self.job_iteration.is_some() && self.spec.restart.condition == RestartCondition::None
     }
 
-    /// Returns whether the task belongs to a job and its program may be running. The node's report of a start can be late.
+    /// Returns whether the task belongs to a job and its program may be running. The node's report of a start can be
+    /// late.
     pub(crate) fn is_job_in_progress(&self) -> bool {
         self.job_iteration.is_some()
             && self.should_run()

@@ -166,8 +166,9 @@ impl Scheduler {
         std::iter::from_fn(move || candidates.take_best(scorer)).collect()
     }
 
-    /// Returns the nodes that could run all tasks of `group` with their services' current specs, best first. Prefers the
-    /// nodes that also suit the services without tasks. The tasks that are assigned to `home` need no further resources.
+    /// Returns the nodes that could run all tasks of `group` with their services' current specs, best first. Prefers
+    /// the nodes that also suit the services without tasks. The tasks that are assigned to `home` need no further
+    /// resources.
     pub(crate) fn rank_for_volumes(
         &self,
         draft: &Draft<'_>,

@@ -11,8 +11,8 @@
 //!    `orchestrate/slot_operations.rs`. `orchestrate/outdated.rs` decides which existing tasks a change replaces.
 //! 5. After scheduling, `dispatch/node_view.rs` adds the task to its node's
 //!    [`AssignmentSet`](crate::assignment::AssignmentSet).
-//! 6. On the node, `control/node/agent/src/tasks/launch.rs` fills in defaults and templates. The result is a `TaskLaunch`,
-//!    defined in `control/node/runtime/src/task.rs`.
+//! 6. On the node, `control/node/agent/src/tasks/launch.rs` fills in defaults and templates. The result is a
+//!    `TaskLaunch`, defined in `control/node/runtime/src/task.rs`.
 //! 7. The runtime turns that into an OCI config in `control/node/runtime/src/native/bundle.rs`, or into a Docker Engine
 //!    request in `control/node/runtime/src/docker/create.rs`.
 //!

@@ -146,8 +146,8 @@ pub fn record_stamp_error(
     is_new.then(|| put(store, [Volume { error, ..Volume::clone(volume) }.into()], now))
 }
 
-/// Ends the current step of the move of `set`. With an `error`, the move is abandoned. After the final copy, the target's
-/// copies become a new generation in the same transaction.
+/// Ends the current step of the move of `set`. With an `error`, the move is abandoned. After the final copy, the
+/// target's copies become a new generation in the same transaction.
 pub fn end_move_step(store: &Store, set: &VolumeSet, error: Option<String>, now: Timestamp) -> Transaction {
     let is_synced = error.is_none() && set.transfer.as_ref().is_some_and(|it| it.phase == MovePhase::Syncing);
     let volumes = set.names.iter().filter(|_| is_synced).filter_map(|name| store.cluster_volume(name));
@@ -159,8 +159,8 @@ pub fn end_move_step(store: &Store, set: &VolumeSet, error: Option<String>, now:
 /// Records that the volume `name` was restored on `node`, so that a new service that mounts the volume starts there.
 ///
 /// If the volume has cluster scope, the restored copy becomes its current copy. Otherwise it replaces a volume of the
-/// same name on another node, and takes over its users, in two cases. Either `may_have_copy` returns `false` for that node, or the old volume is unused, is not moving and is the only
-/// volume in its set.
+/// same name on another node, and takes over its users, in two cases. Either `may_have_copy` returns `false` for that
+/// node, or the old volume is unused, is not moving and is the only volume in its set.
 pub fn record_volume(
     store: &Store,
     name: &str,

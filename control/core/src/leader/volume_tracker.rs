@@ -2,7 +2,8 @@
 //!
 //! The tracker creates records, places new volumes, and follows a current copy that appears on another node, as it does
 //! after a node has joined again or the cluster was restored. It never chooses between copies, and it creates a volume
-//! only if none has existed or a user has removed the last copy. `store/volume_status.rs` makes the tasks wait otherwise.
+//! only if none has existed or a user has removed the last copy. `store/volume_status.rs` makes the tasks wait
+//! otherwise.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -185,8 +185,8 @@ impl VolumePlanner {
         }
     }
 
-    /// Starts moving the volumes in `set` if their tasks must leave their node, or need volumes on another node. Returns
-    /// a copy of the set that contains either the new move or the reason why the move cannot start.
+    /// Starts moving the volumes in `set` if their tasks must leave their node, or need volumes on another node.
+    /// Returns a copy of the set that contains either the new move or the reason why the move cannot start.
     ///
     /// Returns `None` if no move is needed, the node is down or the retry delay has not passed.
     fn start(&mut self, draft: &mut Draft<'_>, scheduler: &Scheduler, set: &VolumeSet) -> Option<VolumeSet> {
@@ -322,8 +322,8 @@ fn leaving_group(store: &Store, set: &VolumeSet) -> Option<VolumeGroup> {
     Some(VolumeGroup { names: BTreeSet::new(), services, tasks: vec![task.clone()] })
 }
 
-/// Chooses the node to which `set` moves, or returns `None` if the other volumes of `group` move to `set` instead. Fails
-/// if no other node can run the tasks, or if every such node already has a volume of the same name.
+/// Chooses the node to which `set` moves, or returns `None` if the other volumes of `group` move to `set` instead.
+/// Fails if no other node can run the tasks, or if every such node already has a volume of the same name.
 ///
 /// Prefers a node that has other volumes of the group, and then the node that the scheduler ranks highest. Each of the
 /// earlier `failures` shifts the choice to the next node, so that one broken node cannot block the move.
@@ -368,8 +368,8 @@ fn choose_target(
     Ok(Some(suitable[index]))
 }
 
-/// Ends the `Verifying` phase of a move once its tasks are healthy, or starts to move the volumes back if the tasks keep
-/// failing. Returns the updated set, or `None` if nothing changes.
+/// Ends the `Verifying` phase of a move once its tasks are healthy, or starts to move the volumes back if the tasks
+/// keep failing. Returns the updated set, or `None` if nothing changes.
 fn verify(draft: &Draft<'_>, set: &VolumeSet, transfer: &VolumeMove) -> Option<VolumeSet> {
     let (store, waited) = (draft.store(), draft.now().since(set.meta.updated_at));
     let target = store.hostname(set.node);

@@ -46,8 +46,8 @@ impl TaskSpec {
 
 /// The container that a task runs.
 ///
-/// `control/api/convert/src/container.rs` builds it from an API request, and `control/node/agent/src/tasks/launch.rs` passes
-/// it to the runtime.
+/// `control/api/convert/src/container.rs` builds it from an API request, and `control/node/agent/src/tasks/launch.rs`
+/// passes it to the runtime.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ContainerSpec {
     /// The image reference, such as `mesh/whoami:1`. If the user gave neither a tag nor a digest, it ends in `:latest`.

@@ -25,7 +25,8 @@ impl Daemon {
     /// Leaves the cluster: removes this node's tasks, dataplane state and membership, or cancels a join in progress.
     ///
     /// A manager requires `force`, and first asks the other managers to remove it from the Raft group. So does a
-    /// node with the only current copy of a volume that a service mounts. Fails if the node is not in a cluster, another membership change is in progress, or the saved state cannot be updated.
+    /// node with the only current copy of a volume that a service mounts. Fails if the node is not in a cluster,
+    /// another membership change is in progress, or the saved state cannot be updated.
     pub async fn leave(&self, force: bool) -> Result<(), DaemonError> {
         if !force {
             self.check_volumes().await?;

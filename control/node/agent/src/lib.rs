@@ -24,11 +24,11 @@
 //! 1. The task's `Prober` (`health/prober.rs` in `mesh_runtime`) triggers [`handle::Event::Health`].
 //! 2. [`tasks::state_machine::TaskRun::serves`] becomes false, so this node removes the backend without waiting for a
 //!    manager.
-//! 3. The new status goes through the [`session::outbox`] and the [`session`] to the dispatcher (`rpc_services/dispatcher.rs` in
-//!    `mesh_manager`), and the leader commits it.
+//! 3. The new status goes through the [`session::outbox`] and the [`session`] to the dispatcher
+//!    (`rpc_services/dispatcher.rs` in `mesh_manager`), and the leader commits it.
 //! 4. `dispatch/node_view.rs` in `mesh_core` clears `EndpointView::active` in the assignments of the other nodes.
-//! 5. On each of those nodes, [`network::desired_network::desired_state`] omits the backend, and `Dataplane::apply` updates the
-//!    eBPF maps.
+//! 5. On each of those nodes, [`network::desired_network::desired_state`] omits the backend, and `Dataplane::apply`
+//!    updates the eBPF maps.
 //!
 //! # From a crash of `meshd` to the clean-up
 //!

@@ -9,8 +9,8 @@
 //!
 //! # From a spec field to the process
 //!
-//! The agent converts an assigned task into a [`task::TaskLaunch`] (`control/node/agent/src/tasks/launch.rs`) and passes it
-//! to [`Runtime::prepare`]. The path then depends on the runtime:
+//! The agent converts an assigned task into a [`task::TaskLaunch`] (`control/node/agent/src/tasks/launch.rs`) and
+//! passes it to [`Runtime::prepare`]. The path then depends on the runtime:
 //!
 //! - Native: `native/provisioner.rs` stores the launch in the task's `launch.json`. [`Runtime::start`] spawns a shim
 //!   process (`native/shim/run.rs`), which reads that file, builds the OCI bundle (`native/bundle.rs`) and runs runc

@@ -1,8 +1,8 @@
 //! The native runtime, which runs tasks with an OCI runtime such as runc and needs no Docker Engine.
 //!
 //! 1. `provisioner` creates a task's network namespace, cgroup and directories, and writes its record (`task_dir`).
-//! 2. `shim` mounts the task's file systems (`rootfs`), writes its OCI configuration (`bundle`) and calls the OCI runtime
-//!    (`oci`), which isolates the task. The shim stays as the parent of the task's main process.
+//! 2. `shim` mounts the task's file systems (`rootfs`), writes its OCI configuration (`bundle`) and calls the OCI
+//!    runtime (`oci`), which isolates the task. The shim stays as the parent of the task's main process.
 //! 3. The daemon waits for the shim to exit with a pidfd (`exit_watcher`).
 //!
 //! All state is on disk, so a restarted daemon adopts running tasks and removes incomplete ones (`adopt`).

@@ -33,8 +33,8 @@ const SIGRTMIN: i32 = 34;
 
 /// The definition of a task for its runtime: the spec with its templates and defaults resolved.
 ///
-/// The agent builds it in `control/node/agent/src/tasks/launch.rs`. The native runtime converts it into an OCI bundle for
-/// runc in `native/bundle.rs`, and the Docker runtime converts it into a container in `docker/create.rs`. It is
+/// The agent builds it in `control/node/agent/src/tasks/launch.rs`. The native runtime converts it into an OCI bundle
+/// for runc in `native/bundle.rs`, and the Docker runtime converts it into a container in `docker/create.rs`. It is
 /// persisted in task records, so every new field needs a serde default.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TaskLaunch {

@@ -8,7 +8,8 @@ use minicbor::{Decode, Encode};
 
 use crate::SyntaxError;
 
-/// A DNS name in lower case, without a trailing dot. A leading `*.` stands for exactly one label (RFC 9525, section 6.3).
+/// A DNS name in lower case, without a trailing dot. A leading `*.` stands for exactly one label (RFC 9525, section
+/// 6.3).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct Host(#[n(0)] String);

@@ -104,7 +104,8 @@ impl Route {
     }
 }
 
-/// Returns whether a service's `mesh.clients` lets `client` reach the TCP `port`. A list in audit mode admits all clients.
+/// Returns whether a service's `mesh.clients` lets `client` reach the TCP `port`. A list in audit mode admits all
+/// clients.
 pub fn policy_admits(policy: Option<&RuleList>, client: IpAddr, port: u16) -> bool {
     let matches = |rule: &Rule| {
         matches!(rule.peer, Peer::Subnet(subnet) if subnet.contains(&client.to_canonical()))

@@ -1,7 +1,8 @@
 //! The paths of routes and requests.
 //!
-//! Servers disagree on what a path means. Some decode `%2F`, merge slashes, ignore case or drop `;parameters`. A request
-//! is routed by its path in the normal form of RFC 3986, and [`crate::select()`] also considers the most lenient reading.
+//! Servers disagree on what a path means. Some decode `%2F`, merge slashes, ignore case or drop `;parameters`. A
+//! request is routed by its path in the normal form of RFC 3986, and [`crate::select()`] also considers the most
+//! lenient reading.
 
 use std::str::FromStr;
 

@@ -101,8 +101,8 @@ impl StandaloneContainers {
         drop(self.starting.subscribe().wait_for(|starting| !starting.contains(&id)).await);
     }
 
-    /// Creates a container without starting it, and returns its ID. Fails if the name is in use, or if the network or the
-    /// container cannot be set up. This future must not be cancelled, or the name stays reserved.
+    /// Creates a container without starting it, and returns its ID. Fails if the name is in use, or if the network or
+    /// the container cannot be set up. This future must not be cancelled, or the name stays reserved.
     async fn create(self, name: String, new: NewContainer) -> Result<String, ApiError> {
         let mut creating = self.creating.lock().await;
         let exists = self.runtime.list().await.iter().any(|task| task.launch.name == name);

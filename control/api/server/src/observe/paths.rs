@@ -102,8 +102,9 @@ impl<'a> Directory<'a> {
 
 /// Handles `GET /mesh/v1/paths`.
 ///
-/// Returns the last known state of the paths from the node to its peers, as an array of `PeerPath`. The request sends no
-/// probes, so the measurements of a plaintext path can be a minute old. A path that has not been checked may be absent.
+/// Returns the last known state of the paths from the node to its peers, as an array of `PeerPath`. The request sends
+/// no probes, so the measurements of a plaintext path can be a minute old. A path that has not been checked may be
+/// absent.
 pub(crate) async fn list(State(api): State<ObserveApi>) -> Result<JsonResponse<Vec<PeerPath>>, ApiError> {
     let mut paths = api.backend.paths().await?;
     let probes = api.backend.dataplane().map(|it| it.probe_results().borrow().clone()).unwrap_or_default();

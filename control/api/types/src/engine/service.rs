@@ -47,7 +47,8 @@ pub struct Service {
     #[serde(skip_serializing_if = "blank")]
     pub rebalance: Option<Rebalance>,
     /// The reason why the service does not converge. This field is an extension to the Docker API. A watch of a single
-    /// service reports any kind of reason, `GET /services/ID` reports only `Dependency`, and lists need `obstacles=true`.
+    /// service reports any kind of reason, `GET /services/ID` reports only `Dependency`, and lists need
+    /// `obstacles=true`.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "known_obstacle")]
     pub obstacle: Option<Obstacle>,
     /// The IDs of the nodes on which a global service or job may start a task. Set only in a watch of one service.

@@ -34,7 +34,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(200);
 /// Interval between two readings on a node without traffic metrics.
 const LIMITS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The port of a proxy's edges to tasks. It separates them from the kernel's, which count all statuses below 500 as 2xx.
+/// The port of a proxy's edges to tasks. It separates them from the kernel's, which count all statuses below 500 as
+/// 2xx.
 pub const PROXIED_PORT: u16 = 1;
 
 /// The differences between the two proxies.

@@ -55,8 +55,8 @@ pub struct ImageCollector {
     pub policy: GcPolicy,
     /// The node's image store.
     pub images: Arc<dyn Images>,
-    /// The records of which images this node has fetched. [`ImageFetcher`](crate::tasks::image_fetcher::ImageFetcher) writes
-    /// them.
+    /// The records of which images this node has fetched. [`ImageFetcher`](crate::tasks::image_fetcher::ImageFetcher)
+    /// writes them.
     pub fetched: FetchedImages,
     /// The node's container runtime. Used to find a local task whose registry credentials apply to an image.
     pub runtime: Arc<dyn Runtime>,

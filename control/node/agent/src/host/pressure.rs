@@ -1,7 +1,7 @@
 //! Keeps one task from filling the node's disk, and names the owners that use up the disk or the process IDs.
 //!
-//! Ordinary file systems have no quota for a directory. Like the kubelet's node-pressure eviction, the monitor therefore
-//! acts only when the disk is nearly full. Until then, it calls statvfs(2) and measures nothing else.
+//! Ordinary file systems have no quota for a directory. Like the kubelet's node-pressure eviction, the monitor
+//! therefore acts only when the disk is nearly full. Until then, it calls statvfs(2) and measures nothing else.
 
 mod disk;
 

@@ -21,8 +21,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before a failed listing is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Reports the volumes through `describer` until `stop` is cancelled. Waits for a cluster version at which every manager
-/// can decode the report.
+/// Reports the volumes through `describer` until `stop` is cancelled. Waits for a cluster version at which every
+/// manager can decode the report.
 pub async fn run(
     describer: Describer,
     volumes: Arc<dyn Volumes>,

@@ -278,8 +278,8 @@ fn published(
     ports.collect()
 }
 
-/// Returns the public ports that services with `mesh.allow` publish on the nodes `others` and `own`. A task can reach its
-/// own node from outside through the public address of a NAT (hairpinning, RFC 4787 section 6).
+/// Returns the public ports that services with `mesh.allow` publish on the nodes `others` and `own`. A task can reach
+/// its own node from outside through the public address of a NAT (hairpinning, RFC 4787 section 6).
 fn guarded(set: &AssignmentSet, others: &BTreeMap<NodeId, IpAddr>, own: NodeId) -> Vec<GuardedPort> {
     let mut nodes = BTreeMap::<ServiceId, BTreeSet<NodeId>>::new();
     for view in set.endpoints.values().filter(|view| view.node == own || others.contains_key(&view.node)) {

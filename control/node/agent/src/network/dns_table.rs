@@ -28,7 +28,8 @@ const NODE_RANGES: [Ipv4Net; 2] = [Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0
 
 /// Computes the DNS table for this node's tasks and host processes. `version` becomes the table's version.
 ///
-/// Tasks get no names for the ingress and gateway networks, so services that share only those cannot discover each other.
+/// Tasks get no names for the ingress and gateway networks, so services that share only those cannot discover each
+/// other.
 pub fn dns_table(set: &AssignmentSet, facts: &LocalFacts, version: u64) -> Table {
     let networks = set.networks.iter().filter(|(id, view)| !view.ingress && **id != GATEWAY_NETWORK);
     let tasks = tasks_by_network(set);

@@ -32,7 +32,8 @@ pub struct KeyRingFile {
 }
 
 impl KeyRingFile {
-    /// Reads the file at `path`. Uses the copy from the node's identity, `persisted`, if the file is missing or invalid.
+    /// Reads the file at `path`. Uses the copy from the node's identity, `persisted`, if the file is missing or
+    /// invalid.
     pub(super) fn open(path: PathBuf, persisted: Vec<u8>) -> Self {
         let encoded = match std::fs::read(&path) {
             Ok(bytes) if mesh_encoding::decode::<KeyRing>(&bytes).is_ok() => bytes,

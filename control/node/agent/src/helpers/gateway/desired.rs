@@ -1,4 +1,5 @@
-//! Computes the gateway's table from the assignments. The cost of a change depends only on the services that it affects.
+//! Computes the gateway's table from the assignments. The cost of a change depends only on the services that it
+//! affects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
