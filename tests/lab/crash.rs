@@ -37,6 +37,8 @@ fn tasks_move_off_crashed_node_and_node_rejoins() {
     let lab = Lab::up("crash", 3);
     let create = ["service", "create", "--name", "web", "--replicas", "3", "-p", "8080:80", "mesh/whoami:1"];
     lab.ctl(&create).ok();
+    let mac_address = || lab.lab(&["exec", "n3", "--", "cat", "/sys/class/net/eth0/address"]).ok();
+    let before = mac_address();
     lab.fault(&["crash", "n3"]);
     let moved = lab.wait("the tasks to move off n3", || {
         let now = lab.running("web");
@@ -49,6 +51,7 @@ fn tasks_move_off_crashed_node_and_node_rejoins() {
         assert_eq!(lab.client(|| responders(60, || whoami(to))), moved, "n{node}");
     }
     lab.fault(&["start", "n3"]);
+    assert_eq!(mac_address(), before, "a reboot should not change the MAC address");
     // Until n3 has applied its new assignments, it serves the backends that it saved before the crash.
     lab.wait_node_status(3, "ready");
     assert_eq!(task_ids(&lab, "web"), moved, "tasks should not move back to a recovered node");

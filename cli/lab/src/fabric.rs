@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use mesh_dataplane::netlink::{Netlink, NetlinkError, Veth, VethEnd};
+use mesh_dataplane::netlink::{Mac, Netlink, NetlinkError, Veth, VethEnd};
 use mesh_dataplane::netns::Netns;
 use mesh_dataplane::sysctl;
 
@@ -59,6 +59,12 @@ pub async fn connect(layout: &Layout, machine: Machine, mtu: u16) -> Result<(), 
     done.map_err(fabric_error(format!("connect {machine}")))
 }
 
+/// Returns the locally administered MAC address of a machine's uplink. As with a real NIC, a reboot does not change the
+/// address, so the other machines' neighbour caches stay valid.
+fn uplink_mac(machine: Machine) -> Mac {
+    Mac([0x06, 0, 0, 0, 0, machine.address().octets()[3]])
+}
+
 /// Creates a machine's bridge port. The port's peer is an uplink without an address in the namespace `inside`.
 pub async fn add_port(layout: &Layout, machine: Machine, inside: &Netns, mtu: u16) -> Result<(), LabError> {
     let fabric = bridge_netns(layout)?;
@@ -71,7 +77,7 @@ pub async fn add_port(layout: &Layout, machine: Machine, inside: &Netns, mtu: u1
         netlink
             .add_veth(&Veth {
                 here: VethEnd { name: &port, mac: None, netns: None },
-                there: VethEnd { name: UPLINK, mac: None, netns: Some(inside) },
+                there: VethEnd { name: UPLINK, mac: Some(uplink_mac(machine)), netns: Some(inside) },
                 mtu: u32::from(mtu),
             })
             .await?;
