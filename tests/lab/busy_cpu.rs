@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::call::{Outcome, call};
 use crate::failover::leader;
-use crate::harness::{Lab, TIMEOUT, bin, count, is_in_docker, node_name};
+use crate::harness::{Lab, TIMEOUT, bin, count, node_name};
 use crate::ingress::on;
 use crate::metrics::{PORT, value};
 use crate::traffic::get;
@@ -21,8 +21,6 @@ const MAX_FAILOVER: Duration = Duration::from_millis(1500);
 
 /// Timeout for all tasks to start.
 const START_TIMEOUT: Duration = Duration::from_mins(15);
-/// The same on Docker. On two cores, the lab's single engine needs about 17 minutes for 1,000 tasks.
-const DOCKER_START_TIMEOUT: Duration = Duration::from_mins(45);
 
 /// Under `make test-full`, this test starts 1,000 tasks on 20 nodes in each of five rounds. To saturate the CPU, limit
 /// the test to two cores, for example with `taskset -c 0,1`.
@@ -61,8 +59,7 @@ fn start_tasks(lab: &Lab, replicas: usize) {
     lab.must(&format!(
         "service create --detach --name web --network app --replicas {replicas} mesh/whoami:1"
     ));
-    let timeout = if is_in_docker() { DOCKER_START_TIMEOUT } else { START_TIMEOUT };
-    lab.wait_up_to(timeout, "all tasks to run", || {
+    lab.wait_up_to(START_TIMEOUT, "all tasks to run", || {
         let services = lab.read(1, "/services?status=true")?;
         (services[0]["ServiceStatus"]["RunningTasks"] == replicas).then_some(())
     });

@@ -11,7 +11,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::harness::{Lab, RunningTask, node_name};
 use crate::isolation::drops;
-use crate::traffic::{IO_TIMEOUT, whoami};
+use crate::traffic::{IO_TIMEOUT, STALL_LIMIT, whoami};
 
 /// Payload size of one download, in bytes.
 const BYTES: usize = 16 << 20;
@@ -76,7 +76,7 @@ fn download(stream: &mut TcpStream) -> SocketAddr {
 fn connect_from(port: u16) -> TcpStream {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP)).unwrap();
     socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)).into()).unwrap();
-    socket.connect_timeout(&SocketAddr::V4(outside()).into(), IO_TIMEOUT).unwrap();
+    socket.connect_timeout(&SocketAddr::V4(outside()).into(), STALL_LIMIT).unwrap();
     socket.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
     socket.into()
 }
@@ -169,7 +169,7 @@ fn internal_network_blocks_egress() {
         assert!(Command::new("ip").args(route).status().unwrap().success());
         let neighbour = ["neighbour", "replace", "192.0.2.200", "lladdr", "02:42:00:00:00:01", "dev", "eth0"];
         assert!(Command::new("ip").args(neighbour).status().unwrap().success());
-        let refused = TcpStream::connect_timeout(&outside().into(), IO_TIMEOUT).unwrap_err();
+        let refused = TcpStream::connect_timeout(&outside().into(), STALL_LIMIT).unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::NetworkUnreachable);
     });
     assert!(drops(&lab, task.node, "no-route") > 0);
@@ -190,7 +190,7 @@ fn task_reaches_node_address_but_not_loopback() {
         )
     });
     lab.inside_task(task.node, &task.id, || {
-        let mut asked = TcpStream::connect_timeout(&(node, 9100).into(), IO_TIMEOUT).unwrap();
+        let mut asked = TcpStream::connect_timeout(&(node, 9100).into(), STALL_LIMIT).unwrap();
         let (mut accepted, from) = open.accept().unwrap();
         assert_ne!(from.ip(), IpAddr::from(node), "the task's source address should differ from the node's");
         accepted.write_all(b"hello").unwrap();
@@ -198,7 +198,7 @@ fn task_reaches_node_address_but_not_loopback() {
         let mut reply = String::new();
         asked.read_to_string(&mut reply).unwrap();
         assert_eq!(reply, "hello");
-        let refused = TcpStream::connect_timeout(&(node, 9101).into(), IO_TIMEOUT).unwrap_err();
+        let refused = TcpStream::connect_timeout(&(node, 9101).into(), STALL_LIMIT).unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
         assert!(ping(node));
         for number in 1..=2 {

@@ -8,7 +8,7 @@ use mesh_lab::layout::Machine;
 use crate::dns_client::{addresses, query};
 use crate::harness::{Lab, node_name};
 use crate::ingress::on;
-use crate::traffic::{IO_TIMEOUT, whoami};
+use crate::traffic::{STALL_LIMIT, whoami};
 
 /// The core of ufw's default rules, except that TCP connections are refused instead of timing out.
 const DENY_INCOMING: &str = "table ip f {
@@ -47,7 +47,7 @@ fn cluster_setting_blocks_cloud_metadata() {
     lab.must("service create --name web mesh/whoami:1");
     let task = lab.running("web").remove(0);
     let connect =
-        || TcpStream::connect_timeout(&metadata.into(), IO_TIMEOUT).map(drop).map_err(|error| error.kind());
+        || TcpStream::connect_timeout(&metadata.into(), STALL_LIMIT).map(drop).map_err(|error| error.kind());
     assert_eq!(lab.inside_task(1, &task.id, connect), Ok(()));
     for (flag, expected) in [("", Err(ErrorKind::ConnectionRefused)), ("=false", Ok(()))] {
         lab.must(&format!("swarm update --block-metadata{flag}"));

@@ -107,10 +107,12 @@ impl CmdOutput {
 /// Returns the directory that contains `meshd` and `meshctl`: `MESH_BIN` if set, otherwise this build's output
 /// directory.
 pub fn bin() -> PathBuf {
-    std::env::var_os("MESH_BIN").map_or_else(
-        || std::env::current_exe().unwrap().ancestors().nth(2).unwrap().to_owned(),
-        PathBuf::from,
-    )
+    std::env::var_os("MESH_BIN").map_or_else(build_dir, PathBuf::from)
+}
+
+/// Returns the output directory of the build that contains this test.
+pub fn build_dir() -> PathBuf {
+    std::env::current_exe().unwrap().ancestors().nth(2).unwrap().to_owned()
 }
 
 fn meshctl_command() -> Command {
@@ -136,6 +138,17 @@ pub fn meshctl_stdin(socket: &Path, arguments: &[&str], input: &str) -> CmdOutpu
         .unwrap();
     child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
     child.wait_with_output().unwrap().into()
+}
+
+/// Returns whether a command line changes services without detaching.
+fn waits_for_nodes(words: &[&str]) -> bool {
+    let is_change = |pair: &[&str]| {
+        matches!(
+            pair,
+            ["service" | "stack", "create" | "deploy" | "rebalance" | "rm" | "rollback" | "scale" | "update"]
+        )
+    };
+    words.windows(2).any(is_change) && !words.iter().any(|word| matches!(*word, "-d" | "--detach"))
 }
 
 /// Waits for `child` to exit and returns its status. After `timeout`, kills the process and returns `None`.
@@ -236,7 +249,12 @@ impl Lab {
             .env("MESH_LAB", self.name())
             .env("MESH_HOST", format!("unix://{}", self.socket(1).display()))
             .output();
-        output.unwrap().into()
+        let ran = CmdOutput::from(output.unwrap());
+        let waits = |line: &str| waits_for_nodes(&line.split_whitespace().collect::<Vec<_>>());
+        if ran.code == 0 && script.lines().any(waits) {
+            self.wait_for_slow_nodes(1);
+        }
+        ran
     }
 
     pub fn name(&self) -> String {
@@ -275,7 +293,10 @@ impl Lab {
             .spawn()
             .unwrap();
         *self.engine.lock().unwrap() = Some(child);
-        self.wait("the Docker Engine to respond", || mesh_lab::ping_engine(&self.layout).ok());
+        self.wait("the Docker Engine to respond", || {
+            let outcome = call(&self.engine_socket(), "GET", "/_ping", None, TIMEOUT);
+            matches!(outcome, Outcome::Response { status: 200, .. }).then_some(())
+        });
     }
 
     /// Returns the path of the lab's cgroup, relative to the cgroup root.
@@ -300,16 +321,28 @@ impl Lab {
         self.ctl(&line.split_whitespace().collect::<Vec<_>>()).ok()
     }
 
-    /// Runs meshctl against `node`. meshctl waits only two seconds for slow nodes and then prints a warning. In a lab
-    /// without faults, this method then waits up to ten more seconds for them.
+    /// Runs meshctl against `node`.
     pub fn ctl_on(&self, node: u8, arguments: &[&str]) -> CmdOutput {
         let host = format!("unix://{}", self.socket(node).display());
         let ran = meshctl(&[&["-H", &host], arguments].concat());
-        if ran.stderr.contains("not every node has applied") && !self.has_had_fault.load(Ordering::Relaxed) {
-            let status = call(&self.socket(node), "GET", "/mesh/v1/convergence?timeout=10s", None, TIMEOUT);
-            println!("waited for slow nodes after {arguments:?}: {status:?}");
+        if ran.code == 0 && waits_for_nodes(arguments) {
+            self.wait_for_slow_nodes(node);
         }
         ran
+    }
+
+    /// Waits until `manager` reports no lagging node, because meshctl gives up after two seconds. Does nothing once the
+    /// test has injected a fault. Such a test calls [`Self::wait_converged`] when it expects the cluster to have recovered.
+    fn wait_for_slow_nodes(&self, manager: u8) {
+        if self.has_had_fault.load(Ordering::Relaxed) {
+            return;
+        }
+        self.wait("slow nodes to apply the command's changes", || {
+            match call(&self.socket(manager), "GET", "/mesh/v1/convergence?timeout=10s", None, TIMEOUT) {
+                Outcome::Response { body, .. } if body["Converged"] == false => None,
+                _ => Some(()),
+            }
+        });
     }
 
     pub fn socket(&self, node: u8) -> PathBuf {

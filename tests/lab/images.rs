@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::harness::{Lab, bin, is_in_docker, use_native_runtime};
+use crate::harness::{Lab, build_dir, is_in_docker, use_native_runtime};
 use crate::ingress::on;
 use crate::traffic::{responders, whoami};
 
@@ -19,11 +19,11 @@ pub const WHOAMI_HEALTH_CHECK: [&str; 6] = [
     "50ms",
 ];
 
-/// Writes a tar archive that contains `bin/whoami`. The `tar` program would fail when another lab links to meshd.
+/// Writes a tar archive that contains `bin/whoami`.
 pub fn pack_whoami(archive: &Path) {
     let mut builder = tar::Builder::new(std::fs::File::create(archive).unwrap());
     builder.sparse(false);
-    builder.append_path_with_name(bin().join("meshd"), "bin/whoami").unwrap();
+    builder.append_path_with_name(build_dir().join("whoami"), "bin/whoami").unwrap();
     builder.finish().unwrap();
 }
 

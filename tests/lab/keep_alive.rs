@@ -5,7 +5,7 @@ use std::net::{SocketAddr, SocketAddrV4, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::traffic::{IO_TIMEOUT, WhoamiReply, parse};
+use crate::traffic::{IO_TIMEOUT, STALL_LIMIT, WhoamiReply, parse};
 
 /// The results of one keep-alive client.
 #[derive(Debug, Default)]
@@ -49,8 +49,8 @@ fn connection(
     seen: &mut KeepAliveResults,
     task: &mut String,
 ) -> io::Result<()> {
-    let mut stream = TcpStream::connect_timeout(&SocketAddr::V4(to), IO_TIMEOUT)?;
-    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    let mut stream = TcpStream::connect_timeout(&SocketAddr::V4(to), STALL_LIMIT)?;
+    stream.set_read_timeout(Some(STALL_LIMIT))?;
     stream.set_nodelay(true)?;
     while !stop.load(Ordering::Relaxed) {
         // `write!` would send several segments. After the server's FIN, the second one would fail with EPIPE.

@@ -90,14 +90,7 @@ fn lose_n3(lab: &Lab, fault: &str, task: &str) -> Duration {
         // balancer, because a node updates its load balancer before its DNS records.
         lab.wait("n2 to remove n3's task from DNS", || (resolved_tasks(lab, task) == 2).then_some(()));
         let took = begun.elapsed();
-        // A connection to n3 would time out while connecting. The response can take longer, because the request queues
-        // behind the other client's connections.
-        let send = || {
-            let mut stream = TcpStream::connect_timeout(&on(2, 8080).into(), IO_TIMEOUT)?;
-            stream.set_read_timeout(Some(TIMEOUT))?;
-            request(&mut stream, on(2, 8080), "/").map(|body| parse(&body))
-        };
-        assert_eq!(lab.client(|| responders(60, send)).len(), 2);
+        assert_eq!(lab.client(|| responders(60, || whoami(on(2, 8080)))).len(), 2);
         took
     })
 }

@@ -10,7 +10,7 @@ use socket2::{Domain, Socket, Type};
 use crate::dns_client::addresses;
 use crate::harness::{Lab, RunningTask, bin};
 use crate::ingress::on;
-use crate::traffic::{get, whoami, whoami_udp};
+use crate::traffic::{IO_TIMEOUT, STALL_LIMIT, get, whoami, whoami_udp};
 
 /// Opens a TCP connection to the address `to`, with `port` as the source port. Several connections can share a source
 /// port if their destinations differ.
@@ -18,9 +18,9 @@ fn connect_from(port: u16, to: SocketAddrV4) -> TcpStream {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     socket.set_reuse_address(true).unwrap();
     socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)).into()).unwrap();
-    socket.connect_timeout(&SocketAddr::V4(to).into(), Duration::from_secs(2)).unwrap();
+    socket.connect_timeout(&SocketAddr::V4(to).into(), STALL_LIMIT).unwrap();
     let stream: TcpStream = socket.into();
-    stream.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
+    stream.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
     stream
 }
 
@@ -120,7 +120,7 @@ fn download(from: SocketAddrV4) -> usize {
 /// Uploads ten megabytes and returns the number of bytes that the server received.
 fn upload(to: SocketAddrV4) -> usize {
     let mut stream = TcpStream::connect(to).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    stream.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
     write!(
         stream,
         "POST /upload HTTP/1.1\r\nHost: mesh\r\nConnection: close\r\nContent-Length: {TEN_MEGABYTES}\r\n\r\n"

@@ -12,7 +12,7 @@ use crate::docker::copy_program;
 use crate::failover::StopOnDrop;
 use crate::harness::{Lab, count};
 use crate::ingress::on;
-use crate::traffic::{Load, assert_no_failures, paced, whoami};
+use crate::traffic::{Load, assert_no_failures, paced, whoami_without_stall};
 
 /// Requests per second through each proxy. The requests are spread over `CLIENTS` clients. If one client blocks on a
 /// dead node, the others keep sending and can still observe failures.
@@ -99,7 +99,7 @@ impl Proxy {
 
     /// Waits until 30 consecutive requests succeed, which is enough to reach every task.
     fn wait_serving(&self, lab: &Lab) {
-        let serves = || (0..30).all(|_| whoami(on(1, self.port)).is_ok());
+        let serves = || (0..30).all(|_| whoami_without_stall(on(1, self.port)).is_ok());
         lab.wait(&format!("{} to serve", self.name), || lab.client(serves).then_some(()));
     }
 
@@ -107,7 +107,7 @@ impl Proxy {
         let failures = Mutex::new(Vec::new());
         let send = |_| {
             let began = Instant::now();
-            whoami(on(1, self.port)).map(|_| began.elapsed()).map_err(|error| {
+            whoami_without_stall(on(1, self.port)).map(|_| began.elapsed()).map_err(|error| {
                 failures.lock().unwrap().push(began);
                 format!("{}: {error}", self.name)
             })
@@ -173,7 +173,9 @@ fn cut_power(lab: &Lab, proxies: &[Proxy]) -> Instant {
         // Before crashing node n3, wait until the proxy has sent a request to the task on n3. The proxy might otherwise
         // use only its open connections to the other tasks, and the crash would not affect it.
         lab.wait(&format!("{} to use the task on n3", proxy.name), || {
-            lab.client(|| whoami(on(1, proxy.port))).ok().filter(|answer| answer["task"] == victim.id)
+            lab.client(|| whoami_without_stall(on(1, proxy.port)))
+                .ok()
+                .filter(|answer| answer["task"] == victim.id)
         });
     }
     let cut = Instant::now();

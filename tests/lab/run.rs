@@ -192,7 +192,7 @@ fn standalone_containers_join_networks_and_survive_meshd_restart() {
     lab.wait("a response from the container by its name", || resolves().then_some(()));
     // Check that a container on the default network can open outbound connections. The client is the container named
     // `local`. It connects to another container's published port at the node's address.
-    let published = "exec local timeout 5 wget -q -O - 192.0.2.12:8080";
+    let published = "exec local timeout 20 wget -q -O - 192.0.2.12:8080";
     lab.wait("a response from the published port", || (worker.run(published).code == 0).then_some(()));
 
     worker.run("rm -f server local").ok();

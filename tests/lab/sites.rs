@@ -14,7 +14,7 @@ use crate::dns_client::addresses;
 use crate::harness::{Lab, RunningTask, TIMEOUT, count, node_name};
 use crate::ingress::on;
 use crate::policy::{inside, is_served};
-use crate::traffic::{IO_TIMEOUT, get, request, whoami, whoami_udp};
+use crate::traffic::{IO_TIMEOUT, STALL_LIMIT, get, request, whoami, whoami_udp};
 
 /// The path of a response that needs many full-sized packets.
 const LARGE: &str = "/bytes?n=100000";
@@ -153,7 +153,7 @@ impl Sites {
                 let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
                 socket.bind(&SocketAddrV4::new(address, 5000 + u16::from(backend)).into())?;
                 socket.set_read_timeout(Some(IO_TIMEOUT))?;
-                socket.connect_timeout(&target.into(), IO_TIMEOUT).map(|()| TcpStream::from(socket))
+                socket.connect_timeout(&target.into(), STALL_LIMIT).map(|()| TcpStream::from(socket))
             };
             let streams = nodes.map(|node| on_host(&self.lab, node, connect));
             let replies = streams.map(|stream| request(&mut stream?, target, "/"));
@@ -224,7 +224,7 @@ impl Sites {
         let start = Instant::now();
         let outage = inside(&self.lab, &self.tasks[from - 1], || {
             let (target, mut outage, mut pending) = (vip(service), Duration::ZERO, Vec::new());
-            while start.elapsed() < outage + IO_TIMEOUT * 3 {
+            while start.elapsed() < outage + STALL_LIMIT * 3 {
                 assert!(outage < TIMEOUT * 2, "{what}: the requests did not recover");
                 pending.push(thread::spawn(move || {
                     let sent = Instant::now();

@@ -19,7 +19,7 @@ use crate::failover::StopOnDrop;
 use crate::harness::{Lab, count, node_name};
 use crate::ingress::on;
 use crate::policy::inside;
-use crate::traffic::{Load, assert_no_failures, paced, post};
+use crate::traffic::{IO_TIMEOUT, Load, assert_no_failures, paced, post};
 
 const NODES: u8 = 3;
 pub const PORT: u16 = 8080;
@@ -74,7 +74,7 @@ fn listen(lab: &Lab) -> Notified {
 }
 
 fn handle_webhook(mut stream: TcpStream, notified: &Notified) {
-    stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    stream.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
     let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
     // Return if the connection closes without a request. This can happen when the example shop's `worker` service is
     // stopped while it calls the webhook.

@@ -7,8 +7,17 @@ use std::sync::RwLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Timeout for connecting and for each read or write. `post` uses a longer read timeout.
-pub const IO_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::harness::TIMEOUT;
+
+/// Timeout for a read or write that needs another process to run. It is generous, because several labs share the CPUs,
+/// but leaves time for a second attempt within [`TIMEOUT`].
+pub const IO_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Delay after which traffic counts as lost, although TCP would keep retransmitting.
+///
+/// The limit applies to every handshake, because the kernel completes it however busy the server is. Only a test that
+/// runs alone (see `.config/nextest.toml`) may require a response within this time.
+pub const STALL_LIMIT: Duration = Duration::from_secs(2);
 
 /// The `key=value` lines of a response from the whoami server.
 pub type WhoamiReply = BTreeMap<String, String>;
@@ -30,7 +39,7 @@ pub fn post(to: SocketAddrV4, path: &str, body: &str) -> io::Result<String> {
     let mut stream = connect(to)?;
     // Use a long read timeout, because the response comes from a real application and its database, which can be slow
     // on a busy machine.
-    stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let length = body.len();
     write!(
         stream,
@@ -40,7 +49,7 @@ pub fn post(to: SocketAddrV4, path: &str, body: &str) -> io::Result<String> {
 }
 
 fn connect(to: SocketAddrV4) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&SocketAddr::V4(to), IO_TIMEOUT)?;
+    let stream = TcpStream::connect_timeout(&SocketAddr::V4(to), STALL_LIMIT)?;
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     Ok(stream)
@@ -67,6 +76,13 @@ fn read_body(stream: &mut TcpStream) -> io::Result<String> {
 /// Sends `GET /` on a new connection and parses the whoami server's response.
 pub fn whoami(to: SocketAddrV4) -> io::Result<WhoamiReply> {
     get(to, "/").map(|body| parse(&body))
+}
+
+/// Sends `GET /` like [`whoami`], but fails if the response stalls for [`STALL_LIMIT`].
+pub fn whoami_without_stall(to: SocketAddrV4) -> io::Result<WhoamiReply> {
+    let mut stream = connect(to)?;
+    stream.set_read_timeout(Some(STALL_LIMIT))?;
+    request(&mut stream, to, "/").map(|body| parse(&body))
 }
 
 /// Sends one datagram from a new socket and parses the whoami server's reply.

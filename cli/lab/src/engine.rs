@@ -55,7 +55,7 @@ pub fn start(layout: &Layout) -> Result<(), LabError> {
 
 /// Requests `/_ping` from the lab's dockerd, which accepts connections seconds before it serves them. Fails if nothing
 /// listens on the socket, or if dockerd does not respond within a second.
-pub fn ping(layout: &Layout) -> io::Result<()> {
+fn ping(layout: &Layout) -> io::Result<()> {
     let mut socket = UnixStream::connect(layout.engine_socket())?;
     socket.set_read_timeout(Some(Duration::from_secs(1)))?;
     socket.write_all(b"GET /_ping HTTP/1.0\r\n\r\n")?;

@@ -47,7 +47,6 @@ mod site_network;
 pub mod state;
 mod up;
 
-pub use engine::ping as ping_engine;
 pub use error::LabError;
 
 /// The destination for the output of lab commands. `meshctl` provides the implementation.
