@@ -11,9 +11,9 @@ use mesh_policy::{Label, Ports, Rule};
 use mesh_route::{AppProtocol, Prefix, RequestOptions};
 use minicbor::{Decode, Encode};
 
+use crate::cron::{Overlap, Schedule, time_zone};
 use crate::duration::duration;
 use crate::requests;
-use crate::scheduler::{Overlap, Schedule, time_zone};
 use crate::value::{Value, ValueError};
 
 crate::labels!(ServiceValues for Service including routes: crate::Routes {
