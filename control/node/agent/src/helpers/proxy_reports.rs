@@ -62,7 +62,7 @@ impl Proxy for Gateway {
     const CLIENT_GROUP_MAX: u64 = CLIENT_GROUPS;
 
     fn socket(run_dir: &Path) -> PathBuf {
-        mesh_agent::helpers::gateway::socket(run_dir)
+        super::gateway::socket(run_dir)
     }
 
     fn caller(source: Source) -> Option<Party> {
@@ -81,7 +81,7 @@ impl Proxy for RequestProxy {
     const CLIENT_GROUP_MAX: u64 = 0;
 
     fn socket(run_dir: &Path) -> PathBuf {
-        mesh_agent::helpers::request_proxy::socket(run_dir)
+        super::request_proxy::socket(run_dir)
     }
 
     fn caller(source: Source) -> Option<Party> {
