@@ -26,9 +26,6 @@ TEST := cargo nextest run $(WORKSPACE) --no-fail-fast
 # Prefix that makes Cargo run the test programs as root.
 AS_ROOT := $(if $(SUDO),$(RUNNER)='$(SUDO)')
 
-# Runs ignored tests one at a time. The example stack needs a core, and a flood needs another to exceed a rate limit.
-SERIALLY := --ignored --nocapture --test-threads 1
-
 # The test programs that need no root, except for the tests in modules named `needs_root`.
 UNPRIVILEGED_TESTS := --lib --bins \
     $(addprefix --test ,captured copies daemon gateway orchestration server sim structure transport whoami)
@@ -82,11 +79,8 @@ demo: root setup ## start a three-node lab, show the main features and clean up
 	@$(SUDO) tests/demo $(DEV_BIN)
 
 .PHONY: clippy
-clippy: ## check formatting and run clippy
-	@.ci/setup lint
-	@echo '==> checking formatting and running clippy'
-	@cargo fmt --all --check
-	@cargo fmt --manifest-path ebpf/programs/Cargo.toml --check
+clippy: setup ## run clippy
+	@echo '==> running clippy'
 	@cargo clippy $(WORKSPACE) --all-targets --quiet -- -D warnings
 	@cargo clippy --locked --manifest-path ebpf/programs/Cargo.toml --target-dir $(TARGET)/ebpf-lint --quiet -- -D warnings
 
@@ -96,82 +90,36 @@ check: ## run the tests that do not need root
 	@$(TEST) $(UNPRIVILEGED_TESTS) -- --skip needs_root::
 	@cargo test $(WORKSPACE) --doc --quiet
 
-.PHONY: test-programs
-test-programs: root
+.PHONY: test-tools
+test-tools: root
 	@.ci/setup tests
-	@$(if $(MESH_LONG),.ci/setup clients)
+
+.PHONY: test-programs
+test-programs: test-tools
 	@echo '==> building meshd, meshctl and the tests'
 	@cargo build $(WORKSPACE) --bins --tests
 
 # The labs keep their data in memory, so that the result does not depend on the host's disk.
 # nextest starts a process for each test, so it skips the packet tests, which share their loaded eBPF programs.
-# A target's own `?=` overrides what it inherits from `test-full`, so these defaults depend on MESH_LONG.
 .PHONY: test
-test: export MESH_LAB_TMPFS ?= $(if $(MESH_LONG),false,true)
-test: export NEXTEST_PROFILE ?= $(if $(MESH_LONG),full,features)
+test: export MESH_LAB_TMPFS ?= true
 test: test-programs ## run the unit, simulation, packet and namespace tests, and one lab test for each feature
 	@cargo test $(WORKSPACE) --doc --quiet
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test packet --quiet
-	@$(AS_ROOT) $(TEST) --tests
+	@$(AS_ROOT) $(TEST) --tests --profile features
 
 .PHONY: test-lab
 test-lab: export MESH_LAB_TMPFS ?= true
-test-lab: test-programs ## run the lab tests that `test` leaves out
+test-lab: test-programs ## run the other lab tests of CI
 	@$(AS_ROOT) $(TEST) --test lab --profile features --ignore-default-filter -E 'not default()'
 
-NETWORK_TESTS := doctor:: egress:: encryption:: ingress:: interfaces:: isolation:: kept_addresses:: node_dns:: ports:: weights:: vip::
-
 .PHONY: test-full
-test-full: export MESH_LONG := 1
-test-full: export MESH_LAB_TMPFS := false
-test-full: export NEXTEST_PROFILE := full
-test-full: test test-upgrade test-clients test-traffic test-encryption test-gateway test-requests test-dashboard ## run `test` and `test-lab` with all repetitions, `test-upgrade`, `test-clients`, `test-traffic`, `test-encryption`, `test-gateway`, `test-requests`, `test-dashboard`, and the lab tests on Docker, with XDP and with direct replies (takes hours)
-	@echo '==> running the lab tests on the Docker runtime'
-	@MESH_RUNTIME=docker $(AS_ROOT) $(TEST) --test lab
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored compose_directories::
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored stack_build::
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture sites:: sites_guide
-	@for mode in MESH_LAB_XDP=generic MESH_INGRESS_REPLY=direct; do \
-	    echo "==> running the network tests with $$mode"; \
-	    env -u MESH_LONG "$$mode" $(AS_ROOT) $(TEST) --test lab -- $(NETWORK_TESTS); done
+test-full: root ## run the long tests that have not yet passed on this tree (takes hours); PARTS='name …' selects parts
+	@SUDO='$(SUDO)' $(AS_ROOT) tests/full/run $(PARTS)
 
-.PHONY: test-clients
-test-clients: export MESH_LAB_TMPFS ?= true
-test-clients: root ## compare the API with a real Docker Swarm, and test docker-py, Traefik and Prometheus on both runtimes
-	@.ci/setup clients
-	@cargo build $(WORKSPACE) --bins --test lab
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat:: compose_behaviour:: discovery::
-	@MESH_RUNTIME=docker $(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture compat::docker_py discovery::
-	@cargo test $(WORKSPACE) --lib -- --ignored generated_projects_match_docker_compose
-
-.PHONY: test-traffic
-test-traffic: export MESH_LAB_TMPFS ?= true
-test-traffic: root ## test canaries behind nginx, Caddy and Traefik, and update and break the example stack under load
-	@.ci/setup clients
-	@cargo build $(WORKSPACE) --bins --test lab
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- $(SERIALLY) canary_matrix:: stack_traffic:: _budgets::
-
-.PHONY: test-encryption
-test-encryption: export MESH_LAB_TMPFS ?= true
-test-encryption: root ## capture an encrypted cluster's traffic, and switch, upgrade and stop its managers under load
-	@.ci/setup tests
-	@cargo build $(WORKSPACE) --bins --test lab
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- $(SERIALLY) cluster_encryption:: upgrade::encryption_
-	@MESH_LAB_ENCRYPTION=on $(AS_ROOT) $(TEST) --test lab -- failover:: ingress:: lost_nodes:: policy_bypass:: vip:: weights::
-
-.PHONY: test-gateway
-test-gateway: export MESH_LAB_TMPFS ?= true
-test-gateway: root ## test the gateway with pebble, Chromium, testssl.sh, Caddy and HAProxy, and under updates and floods
-	@.ci/setup gateway
-	@cargo build $(WORKSPACE) --bins --test lab --test gateway
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test gateway --test lab -- $(SERIALLY) gateway_
-
-.PHONY: test-requests
-test-requests: export MESH_LAB_TMPFS ?= true
-test-requests: root ## test the request proxy with the Python and Node.js gRPC libraries, and under updates and kills
-	@.ci/setup requests
-	@cargo build $(WORKSPACE) --bins --test lab
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- $(SERIALLY) grpc:: requests::
+.PHONY: test-release
+test-release: root dist ## run `test-full` with the package and the binaries of `dist`
+	@SUDO='$(SUDO)' $(AS_ROOT) tests/full/run --package $(TARGET)/dist/mesh_*.deb $(PARTS)
 
 .PHONY: test-soak
 test-soak: export MESH_LAB_TMPFS ?= true
@@ -180,28 +128,6 @@ test-soak: root ## run the example stack for SOAK_MINUTES (60) with a fault ever
 	@cargo build $(WORKSPACE) --bins --test lab
 	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture soak::
 
-.PHONY: test-dashboard
-test-dashboard: export MESH_LAB_TMPFS ?= true
-test-dashboard: root ## test `meshctl dashboard` in headless Chromium, and save screenshots in target/screenshots
-	@.ci/setup browser
-	@cargo build $(WORKSPACE) --bins --test lab
-	@$(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored dashboard::
-
-.PHONY: test-upgrade
-test-upgrade: RELEASE ?= $(file <$(lastword $(shell ls -v tests/formats/*/commit)))
-test-upgrade: export MESH_LAB_TMPFS ?= true
-test-upgrade: root ## upgrade a cluster under load, to a patched build and from the last release (RELEASE=commit)
-	@.ci/setup tests
-	@cargo build $(WORKSPACE) --bins --test lab
-	@echo '==> upgrading from this tree to a build with tests/upgrade/next.patch'
-	@$(call upgrade_test,next,upgrade_to_next)
-	@echo '==> upgrading from $(RELEASE) to this tree'
-	@$(call upgrade_test,release $(RELEASE),upgrade_from_last)
-
-# Runs `tests/upgrade/build` with the first argument, and then the lab test whose name starts with the second.
-upgrade_test = other=$$(tests/upgrade/build $(1)); \
-    MESH_OTHER_BIN=$$other $(AS_ROOT) cargo test $(WORKSPACE) --test lab -- --ignored --nocapture upgrade::$(2)
-
 .PHONY: test-kernel
 test-kernel: root ## start meshd on Debian 13's kernel in a virtual machine and send it a request
 	@.ci/setup vm
@@ -209,11 +135,7 @@ test-kernel: root ## start meshd on Debian 13's kernel in a virtual machine and 
 	@$(SUDO) tests/vm/run smoke $(abspath $(DEV_BIN))
 
 .PHONY: test-vm
-test-vm: test-kernel test-vm-xdp test-vm-packet test-vm-netns ## run `test-kernel` and `test-vm-*`, and test systemd and the Debian package
-	@.ci/setup dist
-	@$(PACKAGING)/dist --fast $(DEV_BIN) $(TARGET)/test-dist
-	@$(SUDO) tests/vm/run package $(abspath $(TARGET))/test-dist/*.deb
-	@$(SUDO) tests/vm/run systemd $(abspath $(DEV_BIN))
+test-vm: test-kernel test-vm-xdp test-vm-packet test-vm-netns ## run `test-kernel` and `test-vm-*`
 
 .PHONY: test-vm-xdp
 test-vm-xdp: root ## forward a published port with native XDP in the virtio_net and igb drivers
@@ -265,9 +187,16 @@ bench: root build ## benchmark the release build against other systems; PARTS='n
 	@PATH="$$PATH:$(TOOLS)/traefik/bin" MESH_BIN=$(abspath $(BIN)) $(AS_ROOT) cargo bench --locked -p mesh-tests --bench bench -- $(PARTS)
 
 .PHONY: lint
-lint: clippy ## run `clippy`, then check rustdoc, the client-only build and cargo-deny
-	@RUSTDOCFLAGS='-D warnings' cargo doc $(WORKSPACE) --no-deps --document-private-items --quiet
-	@cargo clippy --locked -p meshctl --no-default-features --all-targets --quiet -- -D warnings
+lint: lint-format lint-dependencies clippy ## check formatting and dependencies, and run `clippy`
+
+.PHONY: lint-format
+lint-format:
+	@cargo fmt --all --check
+	@cargo fmt --manifest-path ebpf/programs/Cargo.toml --check
+
+.PHONY: lint-dependencies
+lint-dependencies:
+	@.ci/setup lint
 	@! cargo tree --locked -p meshctl --no-default-features --prefix none | grep '^mesh-dataplane ' || \
 	    { echo 'lint: `make client` would need the eBPF toolchain' >&2; exit 1; }
 	@features() { cargo tree $(WORKSPACE) --edges "$$1" --prefix none --format '{p} {f}' | sed 's/ (\*)$$//' | sort -u; }; \

@@ -17,7 +17,6 @@ use mesh_lab::node_state::NodeState;
 use mesh_lab::site::SiteKind;
 use mesh_lab::state::LabState;
 use mesh_tests::KillOnDrop;
-pub use mesh_tests::count;
 use serde_json::Value;
 
 use crate::call::{Outcome, call};
@@ -51,6 +50,11 @@ pub fn use_native_runtime() {
 /// Returns whether this test's labs use the Docker runtime.
 pub fn is_in_docker() -> bool {
     RUNTIME.with_borrow(|runtime| runtime.as_deref() == Some("docker"))
+}
+
+/// Returns `long` under `make test-full` and `short` otherwise. Scenarios are repeated only on the native runtime.
+pub fn count(short: usize, long: usize) -> usize {
+    if is_in_docker() { short } else { mesh_tests::count(short, long) }
 }
 
 /// Default timeout for waits and API requests.

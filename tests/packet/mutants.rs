@@ -1,8 +1,7 @@
 //! Mutation tests for the eBPF programs. Each mutant is a bug that is injected by replacing text in the source code. At
 //! least one packet test must detect the bug by failing.
 //!
-//! Building a mutant is slow, so `make test` builds one eBPF object with a sample of independent mutants.
-//! `make test-full` (`MESH_LONG`) builds and tests each mutant separately. Tests that use random packets are skipped.
+//! Building a mutant is slow, so only `make test-full` does it. Tests that use random packets are skipped.
 //!
 //! A mutant counts as caught only if most packet tests still pass. This shows that the object loads and that the
 //! failures come from the injected bug.
@@ -238,9 +237,8 @@ const MUTANTS: &[Mutant] = &[
     },
 ];
 
-/// The bugs that `make test` injects into the eBPF programs. Each entry holds the name of a bug and the name of a test
-/// that must detect it.
-const SAMPLE: [(&str, &str); 7] = [
+/// Bugs that one particular test must detect, as the names of the bug and the test.
+const DETECTORS: [(&str, &str); 7] = [
     ("egress port treated as foreign", "foreign::egress_flow_keeps_removed_port"),
     ("absent UDP checksum filled in", "vip::vip_nat_preserves_absent_udp_checksum"),
     ("no bound on the TCP header", "malformed::tcp_header_longer_than_packet_is_dropped"),
@@ -253,10 +251,6 @@ const SAMPLE: [(&str, &str); 7] = [
     ("ports of a first fragment not stored", "fragments::all_fragments_to_vip_reach_backend"),
 ];
 
-/// Name prefix of the packet tests that serve as a control group. These tests should still pass with each bug in
-/// `SAMPLE` injected. If they do, the bug has not broken the rest of the eBPF code.
-const CONTROL: &str = "network::";
-
 #[test]
 fn each_mutation_matches_source_code_exactly_once() {
     let programs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../ebpf/programs/src");
@@ -267,37 +261,23 @@ fn each_mutation_matches_source_code_exactly_once() {
 }
 
 #[test]
+#[ignore = "builds the eBPF programs once for each mutant"]
 fn packet_tests_fail_on_every_injected_bug() {
     let folder = Scratch::new();
-    let is_full_run = mesh_tests::count(SAMPLE.len(), MUTANTS.len()) == MUTANTS.len();
-    if is_full_run {
-        assert!(
-            run_fixtures(&folder.build(&[]), &[]).failed.is_empty(),
-            "all fixtures should pass without mutants"
-        );
-        let missed: Vec<&str> = MUTANTS
-            .iter()
-            .filter(|mutant| !are_caught(&folder, &[mutant], &[]))
-            .map(|mutant| mutant.name)
-            .collect();
-        assert_eq!(missed, Vec::<&str>::new(), "no fixture catches these mutants");
-    } else {
-        let mutants = SAMPLE.map(|(name, _)| MUTANTS.iter().find(|mutant| mutant.name == name).unwrap());
-        let filters: Vec<&str> = SAMPLE.iter().map(|(_, fixture)| *fixture).chain([CONTROL]).collect();
-        assert!(are_caught(&folder, &mutants, &filters));
-    }
+    assert!(run_fixtures(&folder.build(None)).failed.is_empty(), "all fixtures should pass without mutants");
+    let missed: Vec<&str> =
+        MUTANTS.iter().filter(|mutant| !is_caught(&folder, mutant)).map(|mutant| mutant.name).collect();
+    assert_eq!(missed, Vec::<&str>::new(), "no fixture catches these mutants");
 }
 
-/// Builds one eBPF object that contains all the bugs in `mutants`, and runs the packet tests against it. Returns
-/// whether the tests detect the bugs.
+/// Builds an eBPF object with the bug in `mutant`, and returns whether the packet tests detect the bug.
 ///
-/// The bugs count as detected if at least one test fails and most tests pass. In addition, if the table `SAMPLE` lists
-/// a test for one of the bugs, that test must fail.
-fn are_caught(folder: &Scratch, mutants: &[&Mutant], filters: &[&str]) -> bool {
-    let Tally { passed, failed } = run_fixtures(&folder.build(mutants), filters);
-    let names: Vec<&str> = mutants.iter().map(|mutant| mutant.name).collect();
-    println!("{names:?}: {passed} fixtures pass, and these fail: {failed:?}");
-    let mut expected = SAMPLE.iter().filter(|(name, _)| names.contains(name));
+/// The bug counts as detected if at least one test fails and most tests pass. If [`DETECTORS`] lists a test for the bug,
+/// that test must fail.
+fn is_caught(folder: &Scratch, mutant: &Mutant) -> bool {
+    let Tally { passed, failed } = run_fixtures(&folder.build(Some(mutant)));
+    println!("{}: {passed} fixtures pass, and these fail: {failed:?}", mutant.name);
+    let mut expected = DETECTORS.iter().filter(|(name, _)| *name == mutant.name);
     (1..passed).contains(&failed.len())
         && expected.all(|(_, fixture)| failed.iter().any(|name| name == fixture))
 }
@@ -308,13 +288,11 @@ struct Tally {
     failed: Vec<String>,
 }
 
-/// Runs the packet tests whose names match `filters` against the eBPF object at `object`. An empty list matches every
-/// test. The mutation tests, the fuzz test and the `random_packets` tests are always skipped.
-fn run_fixtures(object: &Path, filters: &[&str]) -> Tally {
+/// Runs the packet tests against the eBPF object at `object`, except for the mutation tests and the random tests.
+fn run_fixtures(object: &Path) -> Tally {
     // `/proc/self/exe` refers to the running binary even if a concurrent build has replaced the file.
     let output = Command::new("/proc/self/exe")
         .args(["--skip", "mutants::", "--skip", "fuzz::", "--skip", "random_packets", "--color", "never"])
-        .args(filters)
         .env("MESH_EBPF_OBJECT", object)
         .env_remove("MESH_LONG")
         .env("RUST_BACKTRACE", "0")
@@ -353,10 +331,10 @@ impl Scratch {
         self.0.path().join("programs")
     }
 
-    /// Builds the eBPF programs with the bugs in `mutants` injected. Returns the path of the object file.
-    fn build(&self, mutants: &[&Mutant]) -> PathBuf {
+    /// Builds the eBPF programs with the bug in `mutant` injected. Returns the path of the object file.
+    fn build(&self, mutant: Option<&Mutant>) -> PathBuf {
         copy(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../ebpf/programs/src"), &self.programs());
-        for mutant in mutants {
+        if let Some(mutant) = mutant {
             let file = self.programs().join("src").join(mutant.file);
             fs::write(&file, fs::read_to_string(&file).unwrap().replace(mutant.original, mutant.replacement))
                 .unwrap();

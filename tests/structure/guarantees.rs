@@ -60,15 +60,27 @@ fn parse_link(text: &str) -> Option<(&str, &str)> {
     text.strip_prefix('[')?.strip_suffix(')')?.split_once("](")
 }
 
-/// Returns whether `text` defines a function `name` that has a test attribute and is not ignored.
-pub fn has_test(text: &str, name: &str) -> bool {
-    let signature = format!("fn {name}(");
-    text.match_indices(&signature).any(|(at, _)| {
-        let above = text[..at].rsplit_once('\n').map_or("", |(above, _)| above);
+/// A test function.
+pub struct Test<'a> {
+    pub name: &'a str,
+    /// Whether the test is ignored, so that only `make test-full` runs it.
+    pub is_long: bool,
+}
+
+/// Returns the tests that the source code `text` defines.
+pub fn tests_in(text: &str) -> impl Iterator<Item = Test<'_>> {
+    text.match_indices("fn ").filter_map(|(at, keyword)| {
+        let above = text[..at].rsplit_once('\n')?.0;
         let attributes: String =
             above.lines().rev().take_while(|line| line.trim_start().starts_with("#[")).collect();
-        (attributes.contains("test]") || attributes.contains("test(")) && !attributes.contains("#[ignore")
+        let name = text[at + keyword.len()..].split_once('(')?.0;
+        (attributes.contains("test]") || attributes.contains("test("))
+            .then(|| Test { name, is_long: attributes.contains("#[ignore") })
     })
+}
+
+fn has_test(text: &str, name: &str) -> bool {
+    tests_in(text).any(|test| test.name == name)
 }
 
 #[test]
@@ -78,7 +90,7 @@ fn guarantees_with_missing_tests_or_duplicate_ids_are_reported() {
                 | T2 | Moved. | [moved](../../a.rs) |\n\
                 | T2 | Deleted. | [exists](../../a.rs), [deleted](../../a.rs), [helper](../../b.rs) |\n\
                 | T3 | Untested. | |\n\
-                | T4 | Never runs. | [ignored](../../b.rs) |\n";
+                | T4 | Has a long test. | [ignored](../../b.rs) |\n";
     let module = "mod tests {\n  #[tokio::test]\n  async fn moved() {}\n\n  fn helper() {}\n\
                   #[ignore]\n#[test]\nfn ignored() {}\n}\n";
     let sources = Sources::of(&[(PAGE, page), ("a.rs", "#[test]\nfn exists() {}\n"), ("b.rs", module)]);
@@ -88,7 +100,6 @@ fn guarantees_with_missing_tests_or_duplicate_ids_are_reported() {
         "T2: test deleted is not in a.rs or any other file",
         "T2: test helper is not in b.rs or any other file",
         "T3: the row has no test; add one as [name](../../path/to/file.rs)",
-        "T4: test ignored is not in b.rs or any other file",
     ];
     assert_eq!(errors(&sources), expected);
 }

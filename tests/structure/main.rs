@@ -8,6 +8,7 @@
 
 mod cycles;
 mod formats;
+mod full;
 mod guarantees;
 mod lines;
 mod links;
@@ -28,6 +29,8 @@ const FILE_LINES: usize = 600;
 /// Maximum number of files in an import cycle. `mod` lines, re-exports and imports from a parent module
 /// do not count.
 const CYCLE_FILES: usize = 5;
+/// Maximum number of lab tests that `.ci/run` runs.
+const LAB_TESTS_IN_CI: usize = 150;
 
 #[test]
 fn files_are_within_length_limit() {
@@ -58,6 +61,17 @@ fn documented_guarantees_cite_tests_that_exist() {
     assert!(errors.is_empty(), "{}:\n{}", guarantees::PAGE, errors.join("\n"));
 }
 
+#[test]
+fn lab_tests_in_ci_are_within_budget() {
+    let sources = Sources::of_repository();
+    let files = sources.rust_files().filter(|(file, _)| file.starts_with("tests/lab/"));
+    let count = files.flat_map(|(_, text)| guarantees::tests_in(text)).filter(|test| !test.is_long).count();
+    assert!(
+        (1..=LAB_TESTS_IN_CI).contains(&count),
+        "CI has {count} lab tests and time for {LAB_TESTS_IN_CI}; move one to `make test-full` with #[ignore]"
+    );
+}
+
 /// A renamed lab test would otherwise move from `make test` to `make test-lab` unnoticed.
 #[test]
 fn nextest_configuration_names_lab_tests_that_exist() {
@@ -65,7 +79,8 @@ fn nextest_configuration_names_lab_tests_that_exist() {
     for filter in include_str!("../../.config/nextest.toml").split("test(=").skip(1) {
         let (module, test) = filter.split_once(')').unwrap().0.split_once("::").unwrap();
         assert!(
-            guarantees::has_test(sources.text(&format!("tests/lab/{module}.rs")), test),
+            guarantees::tests_in(sources.text(&format!("tests/lab/{module}.rs")))
+                .any(|found| found.name == test && !found.is_long),
             "{module}::{test}"
         );
     }
