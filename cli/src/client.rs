@@ -318,13 +318,10 @@ impl Client {
         self.http.post(&format!("/mesh/v1/services/{}/run", percent_encode(id)), &Value::Null).await
     }
 
-    /// Sends `POST /mesh/v1/volumes/NAME/share`. Succeeds if the daemon is too old to have volume scopes.
+    /// Sends `POST /mesh/v1/volumes/NAME/share`.
     pub async fn share_volume(&self, name: &str) -> Result<(), CliError> {
         let path = format!("/mesh/v1/volumes/{}/share", percent_encode(name));
-        match self.http.post::<Value>(&path, &Value::Null).await {
-            Ok(_) | Err(CliError::Daemon { status: 404 | 501, .. }) => Ok(()),
-            Err(error) => Err(error),
-        }
+        self.http.post::<Value>(&path, &Value::Null).await.map(drop)
     }
 
     /// Sends `DELETE /services/ID`.

@@ -141,8 +141,7 @@ async fn external_packet_with_spoofed_overlay_source_is_dropped() {
     world.networks.insert(VNI + 1, network("10.0.2.0/24", "10.0.2.1"));
     world.add_interface(9, 1, VNI + 1, [10, 0, 2, 3].into());
     world.apply().await;
-    // Disable `rp_filter` in the task, to imitate an interface that an earlier meshd version created. The `resync` call
-    // below must enable `rp_filter` again.
+    // Disable `rp_filter` in the task. The `resync` call below must enable it again.
     shell(&world.task(1).netns, "echo 0 >/proc/sys/net/ipv4/conf/eth0/rp_filter").unwrap();
     world.nodes[0].dataplane().resync().await.unwrap();
     let server = world.task(1).netns.run(|| std::net::UdpSocket::bind(("0.0.0.0", TARGET))).unwrap().unwrap();
@@ -153,17 +152,16 @@ async fn external_packet_with_spoofed_overlay_source_is_dropped() {
     assert_eq!(server.recv_from(&mut [0]).unwrap().1.to_string(), "10.0.3.4:9");
 }
 
-/// Echoes 10 MB while the server's node drops the packets that match the nftables expression `dropped`. The client's
-/// node sends the old framing if `is_legacy` is set. Returns the share of its TCP segments that the client resent.
-async fn echo_with_drops(dropped: &str, is_legacy: bool) -> f64 {
+/// Echoes 10 MB while the server's node drops the packets that match the nftables expression `dropped`. Returns the
+/// share of its TCP segments that the client resent.
+async fn echo_with_drops(dropped: &str) -> f64 {
     let mut world = world().await;
     for node in &world.nodes {
         shell(&node.netns, "ethtool -K eth0 tx off tx-udp-segmentation off").unwrap();
     }
-    let (tunnels, mut client) = (world.encrypt().await, world.keys(1, &[2], &[1]));
-    client.peers.values_mut().for_each(|peer| peer.is_legacy = is_legacy);
+    let tunnels = world.encrypt().await;
     tunnels[0].configure(&world.keys(0, &[1], &[2]));
-    tunnels[1].configure(&client);
+    tunnels[1].configure(&world.keys(1, &[2], &[1]));
     let mut connection = tcp(&world.task(2).netns, (VIP, TARGET)).unwrap();
     assert!(connection.echo(100_000).unwrap());
     let rule =
@@ -175,18 +173,17 @@ async fn echo_with_drops(dropped: &str, is_legacy: bool) -> f64 {
         world.task(2).netns.run(|| std::fs::read_to_string("/proc/thread-self/net/snmp")).unwrap().unwrap();
     let tcp: Vec<_> = counters.lines().rfind(|line| line.starts_with("Tcp:")).unwrap().split(' ').collect();
     let [sent, resent] = [11, 12].map(|column| tcp[column].parse::<f64>().unwrap());
-    println!("{dropped}, legacy {is_legacy}: resent {resent} of {sent} segments in {:?}", start.elapsed());
+    println!("{dropped}: resent {resent} of {sent} segments in {:?}", start.elapsed());
     resent / sent
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn encrypted_tcp_survives_one_percent_packet_loss() {
-    echo_with_drops("numgen inc mod 100 0", true).await;
-    let resent = echo_with_drops("numgen inc mod 100 0", false).await;
+    let resent = echo_with_drops("numgen inc mod 100 0").await;
     assert!(resent < 0.1, "a lost datagram should not discard its whole frame");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn encrypted_tcp_survives_smaller_mtu_without_icmp() {
-    echo_with_drops("ip length > 1300", false).await;
+    echo_with_drops("ip length > 1300").await;
 }

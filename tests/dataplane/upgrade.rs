@@ -189,25 +189,6 @@ async fn connections_opened_during_conntrack_copy_survive() {
     wait_until_freed(old_flows);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn upgrade_stops_sockmap_redirect_of_previous_release() {
-    let mut world = World::with_service(1, 1).await;
-    let node = &mut world.nodes[0];
-    node.dataplane = None;
-    let pins = ["maps/SOCKET_OWNERS", "maps/SOCKETS", "links/socket_established", "links/socket_admit"]
-        .map(|pin| node.run_dir.join("bpf").join(pin));
-    // meshd recognises a pin by its name, so one map can stand in for all of them.
-    let layout = aya_obj::Map::new_from_params(MapType::Hash as u32, 16, 4, 1, 0);
-    let old = MapData::create(layout, "old", None).unwrap();
-    for pin in &pins {
-        old.pin(pin).unwrap();
-    }
-    let mut owners: HashMap<_, [u8; 16], u32> = node.map("SOCKET_OWNERS").try_into().unwrap();
-    owners.insert([1; 16], 1, 0).unwrap();
-    node.open().await;
-    assert_eq!((owners.keys().count(), pins.map(|pin| pin.exists())), (0, [false; 4]));
-}
-
 /// Returns whether `port` is in the `FOREIGN_PORTS` map of the node's programs. That map is not pinned.
 fn is_foreign(node: &Node, port: u16) -> bool {
     let flows = flows_id(node);
@@ -237,8 +218,6 @@ async fn port_bitmap_is_rebuilt_from_published_ports_and_flows() {
     let node = &mut world.nodes[0];
     assert_eq!(foreign(node), [false, false, false, true]);
     node.dataplane = None;
-    // Release 0.2.0 does not have this map.
-    std::fs::remove_file(node.run_dir.join("bpf/maps").join(map::EGRESS_PORTS)).unwrap();
     node.open().await;
     assert_eq!(foreign(node), [false, false, true, true]);
     // The remote end sends first, because a packet from the task would record the port again.

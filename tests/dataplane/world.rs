@@ -416,7 +416,6 @@ impl World {
         let peer = PeerSettings {
             keys: others.iter().map(|number| key(number).public()).collect(),
             mtu: 1500,
-            is_legacy: false,
             candidates: vec![self.nodes[1 - node].address.into()],
         };
         Settings {

@@ -164,7 +164,7 @@ fn tunnel(mut data: &[u8]) -> bool {
     for frame in &frames {
         assert!(frame.len() <= FRAME_MAX);
         let (mut decoder, mut sent) = (Decoder::default(), 0);
-        Encoder::default().split(frame, MTU_MIN, false, |message| {
+        Encoder::default().split(frame, MTU_MIN, |message| {
             sent += message.len() + WIREGUARD_OVERHEAD;
             assert!(message.len() < MTU_MIN.into() && sent <= 2 * frame.len().max(4096));
             decoder.add(&mut message.to_vec(), |copy| assert_eq!(copy.len(), frame.len()));
@@ -230,8 +230,10 @@ mod needs_root {
         for (name, target) in super::TARGETS {
             let files =
                 fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name)).unwrap();
-            let accepted =
-                files.filter(|file| target(&fs::read(file.as_ref().unwrap().path()).unwrap())).count();
+            let inputs = files.map(|file| fs::read(file.unwrap().path()).unwrap());
+            // Generate one input, because the stored ones become invalid when an unreleased format changes.
+            let generated = (name == "rpc").then(|| mesh_encoding::encode(&super::AssignmentSet::default()));
+            let accepted = inputs.chain(generated).filter(|input| target(input)).count();
             assert!(accepted > 0, "the corpus of {name} has no valid input");
         }
     }

@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use mesh_lab::layout::Layout;
 
 use crate::harness::{CmdOutput, Lab, in_docker, node_name};
+use crate::ingress::on;
+use crate::traffic::whoami;
 
 /// The files that the lab itself puts in a node's data directory.
 const LAB_FILES: &str = "resolv.conf\n";
@@ -14,12 +16,17 @@ fn on_node(lab: &Lab, script: &str) -> CmdOutput {
     lab.lab(&["exec", "n1", "--", "sh", "-ec", script])
 }
 
-/// Runs `meshd reset` with the settings of the lab's daemon, and responds to its prompt with `reply`.
+/// Runs `meshd reset`, and responds to its prompt with `reply`.
 fn reset(lab: &Lab, reply: &str) -> CmdOutput {
+    meshd(lab, "reset", reply)
+}
+
+/// Runs meshd with `arguments` and the settings of the lab's daemon. `reply` is its standard input.
+fn meshd(lab: &Lab, arguments: &str, reply: &str) -> CmdOutput {
     let layout = Layout { name: lab.name().parse().unwrap() };
     let script = format!(
-        "printf '{reply}' | {}/meshd reset --config /dev/null --data-dir {} --host unix://{} --docker-host unix://{} \
-         --docker-dir {} --cgroup-parent {}/n1 --max-connections 32768",
+        "printf '{reply}' | {}/meshd {arguments} --config /dev/null --data-dir {} --host unix://{} \
+         --docker-host unix://{} --docker-dir {} --cgroup-parent {}/n1 --max-connections 32768",
         crate::harness::bin().display(),
         lab.disk(1).display(),
         lab.socket(1).display(),
@@ -118,4 +125,33 @@ fn reset_removes_docker_containers_but_keeps_volumes() {
         assert_nothing_is_left(&lab);
         assert_eq!(on_node(&lab, &format!("ls -A {}", lab.disk(1).display())).ok(), LAB_FILES);
     });
+}
+
+#[test]
+fn state_of_unsupported_release_is_untouched_until_reset() {
+    let lab = Lab::native("oldstate");
+    start_task(&lab);
+    lab.fault(&["term", "n1"]);
+    let script = r#"old='{"cluster_version":3}'; sum=$(printf %s "$old" | sha256sum | cut -c-64)
+        printf '{"format":2,"membership":%s,"sha256":"%s"}' "$old" $sum | tee node.json cluster/node.json.copy"#;
+    lab.shell(lab.disk(1), script).ok();
+    // List the inode and the change time of each file and pin, except for the files that a running task writes.
+    let files = format!(
+        "cd {}; (echo .; find node.json cluster native/volumes /run/mesh/bpf /run/mesh/*.sock \
+         /run/mesh/tasks/*/*.json) | sort | xargs stat -c '%n %i %z'",
+        lab.disk(1).display()
+    );
+    let before = on_node(&lab, &files).ok();
+    assert!(before.contains("/bpf/maps/FLOWS "), "{before}");
+    for arguments in ["", "--stop-tasks"] {
+        // systemd does not restart meshd after the status 78.
+        let output = meshd(&lab, arguments, "");
+        assert!(output.code == 78 && output.stderr.contains("meshctl volume backup"), "{output:?}");
+        assert_eq!(on_node(&lab, &files).ok(), before);
+        lab.client(|| whoami(on(1, 8080))).unwrap();
+    }
+    reset(&lab, "y").ok();
+    assert_nothing_is_left(&lab);
+    lab.fault(&["start", "n1"]);
+    lab.wait_state(1, "inactive");
 }

@@ -167,11 +167,7 @@ impl Cluster {
             let has_standby = lab.inside(Machine::Node(node_name(node)), || {
                 Path::new("/run/mesh/encryption.standby").exists()
             });
-            assert_eq!(
-                has_standby,
-                self.version() >= 3,
-                "a standby must exist unless it could meet release 0.2.0"
-            );
+            assert!(has_standby, "the encryption server should have a standby");
             // Check that the new DNS server has the cluster's records. Use a TXT query, because the eBPF programs would
             // answer an A query themselves.
             let probe = lab.running("probe").into_iter().find(|task| task.node == node).unwrap();
@@ -252,8 +248,7 @@ impl Cluster {
         let script = "find node.json cluster -type f -exec sha256sum {} + | sort; ls -A";
         let before = lab.shell(lab.disk(node), script).ok();
         self.install(old);
-        // Ignore the result of `fault start`. It can report success, because meshd opens its socket before it checks
-        // the cluster version.
+        // `fault start` fails, because meshd exits before it opens its socket.
         drop(lab.lab(&["fault", "start", &name]));
         lab.wait("the old meshd to exit", || (!lab.running_nodes().contains(&node)).then_some(()));
         let log = String::from_utf8(lab.log(node)).unwrap();

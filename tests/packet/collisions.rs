@@ -13,7 +13,7 @@ use mesh_abi::{Be16, map};
 use crate::packet::{ACK, FIN, RST, SYN, clamped, mac, syn, tcp, udp};
 use crate::run::{Context, test_run};
 use crate::world::{
-    ANN_IF, BLUE, BOB, BOB_IF, FLOWS_CAPACITY, NODE, PEER, PEER2, RECEIVER, RIA, UPLINK, World, ip, key,
+    ANN_IF, At, BLUE, BOB, BOB_IF, FLOWS_CAPACITY, NODE, PEER, PEER2, RECEIVER, RIA, UPLINK, World, ip, key,
     tuple, with_task_mac,
 };
 
@@ -268,7 +268,7 @@ fn no_packet_is_dropped_when_two_threads_establish_one_flow() {
         let (loaded, turns) = (&*world.loaded, AtomicUsize::new(0));
         let send = || {
             for (flow, from) in clients.iter().enumerate() {
-                let frame = tcp(from, VIP_PORT, ACK).seq(1001, 1001).bytes();
+                let (.., frame) = At::Task(ANN_IF).frame(&tcp(from, VIP_PORT, ACK).seq(1001, 1001));
                 turns.fetch_add(1, Ordering::Relaxed);
                 while turns.load(Ordering::Relaxed) < 2 * (flow + 1) && Instant::now() < deadline {
                     std::hint::spin_loop();

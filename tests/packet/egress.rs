@@ -10,14 +10,14 @@ use mesh_abi::conntrack::{Flow, FlowKey, Kind, Tuple};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::egress::{MAX_PORT_ATTEMPTS, PORTS, is_node_port, node_port, retry_port};
-use mesh_abi::net::{BLOCK_METADATA, EGRESS, Endpoint, NodeAddress, SERVICE_KNOWN};
+use mesh_abi::net::{BLOCK_METADATA, EGRESS, Endpoint, NodeAddress};
 use mesh_abi::{Be16, map, program};
 
 use crate::packet::{ACK, FIN, Packet, RST, SYN, error, mac, ping, pong, raw, syn, tcp, udp};
 use crate::run::{Context, test_run};
 use crate::world::{
-    ANN, ANN_IF, BLUE, BOB, BOB_IF, CID, CID_IF, GATEWAY, NODE, RED, UPLINK, UPLINK_MAC, World, ip, key,
-    request_key, tuple,
+    ANN, ANN_IF, BLUE, BOB, BOB_IF, CID, CID_IF, GATEWAY, NODE, RED, SENDER, UPLINK, UPLINK_MAC, World, ip,
+    key, request_key, tuple, with_task_mac,
 };
 
 const TCP: u8 = 6;
@@ -275,7 +275,8 @@ fn one_task_connects_from_every_ephemeral_port_to_one_destination() {
     let (task, uplink) = (program::TASK_EGRESS, program::UPLINK_INGRESS);
     let [task, uplink] = [task, uplink].map(|name| world.loaded.program(name));
     let run = |program, ifindex, packet: Packet| {
-        test_run(program, Context { ifindex, ..Context::default() }, &packet.bytes()).unwrap().bytes
+        let frame = with_task_mac(ifindex, packet.bytes(), SENDER);
+        test_run(program, Context { ifindex, ..Context::default() }, &frame).unwrap().bytes
     };
     let connect = |port| {
         let from = format!("10.0.1.10:{port}");
@@ -321,7 +322,7 @@ fn udp_flow_and_ping_follow_new_node_address() {
 fn egress_nat_rewrites_source_port_unless_task_publishes_it() {
     let mut world = open();
     let ann: Endpoint = world.get(map::ENDPOINTS_BY_ID, &ANN).unwrap();
-    world.endpoint(Endpoint { flags: SERVICE_KNOWN, ..ann });
+    world.endpoint(Endpoint { flags: 0, ..ann });
     world.publish(5060, 5060, UDP, &[BOB]);
     for port in [5060, 4789, 7946, 0, 53, 700, 2377] {
         let sent = udp(&format!("10.0.1.10:{port}"), FAR);

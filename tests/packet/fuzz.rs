@@ -5,15 +5,13 @@ use std::time::{Duration, Instant};
 
 use mesh_abi::addressing::{INGRESS_VNI, reply_mac, request_mac};
 use mesh_abi::conntrack::{TCP, UDP};
-use mesh_abi::map;
-use mesh_abi::net::{Endpoint, SERVICE_KNOWN};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::outcome::PASSED;
 use crate::packet::{ACK, error, ping, syn, tcp, udp};
 use crate::run::{Context, test_run};
-use crate::world::{ANN_IF, At, BLUE, BOB, CID, CID_IF, CLIENT, NODE, PEER, RIA, UPLINK, VIP, World, ip};
+use crate::world::{ANN_IF, At, BLUE, BOB, CID_IF, CLIENT, NODE, PEER, RIA, UPLINK, VIP, World, ip};
 
 /// Returns the valid packets that the fuzzer mutates. Each is a tuple of the eBPF program to run, the index of the
 /// receiving interface, and the frame.
@@ -43,10 +41,6 @@ fn fuzzed_packets_cannot_break_task_or_host_isolation() {
     for protocol in [TCP, UDP] {
         world.publish(53, 53, protocol, &[BOB, RIA]);
     }
-    // `CID` is the endpoint ID of a task on another overlay network, which no fuzzed packet may reach. An endpoint
-    // without `SERVICE_KNOWN` accepts forwarded requests for any published port. So set this flag, as the daemon does.
-    let cid = world.get::<u32, Endpoint>(map::ENDPOINTS_BY_ID, &CID).unwrap();
-    world.endpoint(Endpoint { flags: SERVICE_KNOWN, ..cid });
     let netns = world.loaded.netns.clone();
     let (loaded, mut random) = (&mut *world.loaded, StdRng::seed_from_u64(1));
     let until = Instant::now() + Duration::from_secs(mesh_tests::count(2, 600) as u64);

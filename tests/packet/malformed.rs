@@ -134,10 +134,3 @@ fn unconfigured_node_drops_packets() {
     world.task(ANN_IF, &sent).dropped(DropReason::NotConfigured);
     world.tunnel(BLUE, PEER, &sent).dropped(DropReason::NotConfigured);
 }
-
-#[test]
-fn source_mac_derived_from_ip_address_is_accepted_for_compatibility() {
-    let (mut world, frame) = (World::new(), tcp("10.0.1.10:40000", "10.0.1.11:80", SYN).bytes());
-    let context = crate::run::Context { ifindex: ANN_IF, ..Default::default() };
-    assert_eq!(world.run(Some(program::TASK_EGRESS), context, &frame).cb[1], crate::world::BOB_IF);
-}

@@ -20,7 +20,8 @@ use crate::packet::{ACK, Packet, RST, SYN, error, syn, tcp, udp};
 use crate::rules::policy_of;
 use crate::run::{Context, test_run};
 use crate::world::{
-    ANN, ANN_IF, BLUE, BOB, BOB_IF, CID, CID_IF, DNS_IF, PEER, RED, RIA, VXLAN, World, ip, tuple,
+    ANN, ANN_IF, BLUE, BOB, BOB_IF, CID, CID_IF, DNS_IF, PEER, RED, RIA, SENDER, VXLAN, World, ip, tuple,
+    with_task_mac,
 };
 
 /// The caller in the network `RED`. Like the proxy, it borrows the index of an interface.
@@ -70,7 +71,9 @@ impl World {
             (program::PROXY_EGRESS, PROXY_IF, backend, format!("248.0.0.{caller}"), "10.0.1.11"),
         ];
         legs.map(|(name, ifindex, target, from, to)| {
-            let frame = syn(&format!("{from}:{sport}"), &format!("{to}:{port}")).bytes();
+            let packet = syn(&format!("{from}:{sport}"), &format!("{to}:{port}"));
+            let packet = if ifindex == DAN_IF { packet.smac(task_mac(DAN)) } else { packet };
+            let frame = with_task_mac(ifindex, packet.bytes(), SENDER);
             let output =
                 test_run(self.loaded.program(name), Context { ifindex, ..Context::default() }, &frame)
                     .unwrap();
@@ -126,7 +129,9 @@ fn aliases_separate_networks_with_same_subnet() {
     let (mut world, _listener) = proxied();
     connect(&mut world);
     let (inbound, outbound, alias) = ("244.0.0.7:20000", "248.0.0.7:20000", "241.200.0.80:4140");
-    world.task(DAN_IF, &tcp(CALLER, FRONTEND, SYN)).reaches_proxy(tcp(inbound, alias, SYN));
+    world
+        .task(DAN_IF, &tcp(CALLER, FRONTEND, SYN).smac(task_mac(DAN)))
+        .reaches_proxy(tcp(inbound, alias, SYN));
     world.proxy(tcp(alias, inbound, SYN | ACK)).bytes_to(DAN_IF);
     world.proxy(tcp(outbound, LOCAL, SYN)).reaches_task(CID_IF, tcp(CALLER, LOCAL, SYN));
     world.task(CID_IF, &tcp(LOCAL, CALLER, SYN | ACK)).reaches_proxy(tcp(LOCAL, outbound, SYN | ACK));
@@ -141,7 +146,7 @@ fn kernel_handles_flows_that_proxy_cannot_take() {
     }
     let empty = Frontend { flags: PROXIED, ..Frontend::default() };
     world.put(map::VIPS, EndpointKey { vni: RED, address: ip("10.0.1.101") }, empty);
-    world.task(DAN_IF, &syn(CALLER, FRONTEND)).resets(DAN_IF, DropReason::NoBackend);
+    world.task(DAN_IF, &syn(CALLER, FRONTEND).smac(task_mac(DAN))).resets(DAN_IF, DropReason::NoBackend);
     drop(listener);
     world.task(ANN_IF, &syn(CALLER, FRONTEND)).bytes_to(BOB_IF);
 }

@@ -4,7 +4,7 @@ use mesh_abi::addressing::{INGRESS_VNI, reply_mac, request_mac};
 use mesh_abi::conntrack::State;
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
-use mesh_abi::net::{DRAINING, Endpoint, PUBLISHED_ONLY, SERVICE_KNOWN};
+use mesh_abi::net::{DRAINING, Endpoint, PUBLISHED_ONLY};
 use mesh_abi::program;
 
 use crate::packet::{ACK, FIN, Packet, RST, SYN, clamped, mac, ping, syn, tcp, udp};
@@ -211,7 +211,6 @@ fn forwarded_syn_gets_tcp_reset_if_backend_does_not_serve_published_port() {
     };
     let sent = request(syn(FROM, THERE).seq(41, 0), BOB);
     for flags in [0, PUBLISHED_ONLY | DRAINING, Endpoint::publishes(SERVICE + 1), PUBLISHED_ONLY] {
-        let flags = flags | SERVICE_KNOWN;
         let mut world = World::new();
         world.publish(8080, 80, TCP, &[]);
         world.endpoint(bob(flags));
@@ -219,13 +218,11 @@ fn forwarded_syn_gets_tcp_reset_if_backend_does_not_serve_published_port() {
         outcome.rejected_to_tunnel(DropReason::UnknownBackend, PEER, reset_by_peer(42));
     }
     // A forwarded request must still reach a draining backend, because the forwarding node may not know about the drain
-    // yet. The second iteration omits the service ID from the backend's eBPF map entry, as older versions of meshd did.
-    for flags in [SERVICE_KNOWN | Endpoint::publishes(SERVICE) | DRAINING, DRAINING] {
-        let mut world = World::new();
-        world.publish(8080, 80, TCP, &[]);
-        world.endpoint(bob(flags));
-        world.tunnel(INGRESS_VNI, PEER, &sent).bytes_to(BOB_IF);
-    }
+    // yet.
+    let mut world = World::new();
+    world.publish(8080, 80, TCP, &[]);
+    world.endpoint(bob(Endpoint::publishes(SERVICE) | DRAINING));
+    world.tunnel(INGRESS_VNI, PEER, &sent).bytes_to(BOB_IF);
 }
 
 #[test]

@@ -159,6 +159,7 @@ impl World {
             vni: BLUE,
             address: ip("10.0.1.10"),
             ifindex: ANN_IF,
+            flags: Endpoint::publishes(SERVICE),
             ..Endpoint::default()
         });
         self.endpoint(Endpoint {
@@ -332,7 +333,8 @@ impl World {
             stay_on_one_cpu();
             for (ifindex, packet) in packets {
                 let program = if ifindex == UPLINK { uplink } else { task };
-                test_run(program, Context { ifindex, ..Context::default() }, &packet.bytes()).unwrap();
+                let frame = with_task_mac(ifindex, packet.bytes(), SENDER);
+                test_run(program, Context { ifindex, ..Context::default() }, &frame).unwrap();
             }
         };
         self.loaded.netns.run(receive).unwrap();

@@ -15,9 +15,9 @@ use syn::{Attribute, Fields, Item};
 
 use crate::sources::Sources;
 
-/// The package that defines the types that Raft replicates. New fields in these types need a version tag, so that an
+/// The packages that define the types that Raft replicates. New fields in these types need a version tag, so that an
 /// older meshd never receives them.
-const REPLICATED: &str = "control/core";
+const REPLICATED: [&str; 2] = ["control/core", "dataplane/shared"];
 
 /// The files and directories whose `Deserialize` types are stored as JSON, or sent to a helper process that can belong
 /// to another release.
@@ -198,7 +198,7 @@ fn incompatibilities(released: &str, current: &Members, new_versions: &RangeIncl
             errors.push(format!("needs a default: {line}"));
         }
         let has_new_version = member.version.is_some_and(|version| new_versions.contains(&version));
-        if !has_new_version && member.owner.starts_with(REPLICATED) {
+        if !has_new_version && REPLICATED.iter().any(|package| member.owner.starts_with(package)) {
             errors.push(format!("needs a new version tag: {line}"));
         }
     }
@@ -208,6 +208,11 @@ fn incompatibilities(released: &str, current: &Members, new_versions: &RangeIncl
 #[test]
 fn encoded_types_are_compatible_with_release_fixtures() {
     let current = members(&Sources::of_repository());
+    // A format that is no longer found would be missing from the next release's list, and so never be checked.
+    let json = JSON_SOURCES.map(|path| format!("json {path}"));
+    for owner in json.iter().map(String::as_str).chain(["control/core ", "protobuf ", "bpf "]) {
+        assert!(current.keys().any(|line| line.starts_with(owner)), "found no fields of {owner}");
+    }
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("formats");
     if std::env::var_os("MESH_UPDATE_FIXTURES").is_some() {
         let lines = current.keys().cloned().collect::<Vec<_>>().join("\n") + "\n";
@@ -215,8 +220,8 @@ fn encoded_types_are_compatible_with_release_fixtures() {
         fs::write(release.join("fields.txt"), lines).unwrap();
         fs::write(release.join("cluster-version"), format!("{}\n", VersionRange::SUPPORTED.max)).unwrap();
     }
-    for release in fs::read_dir(releases).unwrap() {
-        let path = release.unwrap().path().join("fields.txt");
+    for release in fs::read_dir(releases).unwrap().map(|it| it.unwrap().path()).filter(|it| it.is_dir()) {
+        let path = release.join("fields.txt");
         let version = fs::read_to_string(path.with_file_name("cluster-version")).unwrap();
         let new_versions = version.trim().parse::<u32>().unwrap() + 1..=VersionRange::SUPPORTED.max.into();
         let errors =

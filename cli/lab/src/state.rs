@@ -27,7 +27,6 @@ pub struct NodeSettings {
     /// The value of meshd's `--xdp` flag.
     pub xdp: String,
     /// Whether the machines that are not at a site also have an IPv6 address.
-    #[serde(default)]
     pub dual_stack: bool,
 }
 

@@ -25,6 +25,7 @@ fn empty_daemon() -> FakeDaemon {
         ("GET /info", 200, r#"{"Swarm":{"ControlAvailable":true}}"#),
         ("GET /services", 200, "[]"),
         ("GET /networks", 200, "[]"),
+        ("GET /mesh/v1/volumes", 200, r#"{"Volumes":[],"Warnings":[]}"#),
         ("GET /networks/partner-net", 200, r#"{"Name":"partner-net","Scope":"swarm"}"#),
         ("GET /secrets", 200, secrets),
         ("GET /configs", 200, r#"[{"ID":"id-app-v2","Spec":{"Name":"app-v2"}}]"#),
@@ -165,17 +166,15 @@ async fn stack_keeps_its_dialect_until_the_flag_changes_it() {
     let label = r#""mesh.stack-dialect":"compose""#;
     let reuse = format!(r#""{}":"on""#, mesh_api::label::REUSE_ANONYMOUS_VOLUMES);
     let recorded = SERVICES.replacen(r#""Labels":{"#, &format!(r#""Labels":{{{label},{reuse},"#), 1);
-    for (cluster, services, version, flag, is_compose) in [
-        (3, "[]", "", "-q", true),
-        (2, "[]", "", "-q", false),
-        (3, "[]", "version: '3.8'", "-q", false),
-        (3, SERVICES, "", "-q", false),
-        (3, SERVICES, "", "--dialect=compose", true),
-        (3, &recorded, "version: '3.8'", "-q", true),
-        (3, &recorded, "", "--dialect=swarm", false),
-        (3, &recorded, "version: '3.8'", "--dialect=swarm", false),
+    for (services, version, flag, is_compose) in [
+        ("[]", "", "-q", true),
+        ("[]", "version: '3.8'", "-q", false),
+        (SERVICES, "", "-q", false),
+        (SERVICES, "", "--dialect=compose", true),
+        (&recorded, "version: '3.8'", "-q", true),
+        (&recorded, "", "--dialect=swarm", false),
+        (&recorded, "version: '3.8'", "--dialect=swarm", false),
     ] {
-        daemon.set("GET /mesh/v1/upgrade", 200, &format!(r#"{{"ClusterVersion":{cluster}}}"#));
         daemon.set("GET /services", 200, services);
         std::fs::write(&path, format!("{version}\nservices: {{web: {{image: 'app:1'}}}}")).unwrap();
         let output = daemon.meshctl(&["stack", "deploy", flag, "-c", &path, "shop"]).await;

@@ -96,16 +96,16 @@ pub struct AssignmentSet {
     #[n(11)]
     pub configs: BTreeMap<ConfigId, ContentView>,
     /// The network policies of the services that have a task on this node. Services without a policy are omitted.
-    #[cbor(n(12), tag(60002), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(12), skip_if = "mesh_encoding::is_default")]
     pub policies: BTreeMap<ServiceId, Policy>,
     /// The gateway's settings, if this node runs the gateway.
-    #[cbor(n(13), tag(60003))]
+    #[n(13)]
     pub gateway: Option<GatewayView>,
     /// The certificates of the HTTPS routes. Only gateway nodes receive them.
-    #[cbor(n(14), tag(60003), with = "mesh_encoding::foreign", skip_if = "OrdMap::is_empty")]
+    #[cbor(n(14), with = "mesh_encoding::foreign", skip_if = "OrdMap::is_empty")]
     pub certificates: OrdMap<Host, CertificateView>,
     /// The key authorization of each pending HTTP-01 challenge, by token. Only gateway nodes receive them.
-    #[cbor(n(15), tag(60003), with = "mesh_encoding::foreign", skip_if = "OrdMap::is_empty")]
+    #[cbor(n(15), with = "mesh_encoding::foreign", skip_if = "OrdMap::is_empty")]
     pub challenges: OrdMap<String, String>,
 }
 
@@ -178,19 +178,19 @@ pub struct PeerView {
     #[n(2)]
     pub public_keys: Vec<String>,
     /// All IPv4 addresses that the node reports as its own, and the addresses that NAT maps to the node.
-    #[cbor(n(3), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(3), skip_if = "mesh_encoding::is_default")]
     pub addresses: Vec<Ipv4Addr>,
     /// Whether the managers have no proof that `address` belongs to the node.
-    #[cbor(n(4), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(4), skip_if = "mesh_encoding::is_default")]
     pub is_unproven: bool,
     /// The node's [`ZONE`](crate::label::ZONE).
-    #[cbor(n(5), tag(60003))]
+    #[n(5)]
     pub zone: Option<String>,
     /// The addresses at which the node's tunnel may be reachable. The list is empty while encryption is off.
-    #[cbor(n(6), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(6), skip_if = "mesh_encoding::is_default")]
     pub candidates: Vec<IpAddr>,
     /// Whether the node is down. It is never set while encryption is off.
-    #[cbor(n(7), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(7), skip_if = "mesh_encoding::is_default")]
     pub is_away: bool,
 }
 
@@ -236,7 +236,7 @@ pub struct NetworkView {
     #[n(7)]
     pub encrypted: bool,
     /// The address of each node's HTTP gateway. Only the [`crate::object::GATEWAY_NETWORK`] has entries.
-    #[cbor(n(8), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(8), skip_if = "mesh_encoding::is_default")]
     #[serde(skip)]
     pub gateways: BTreeMap<NodeId, IpAddr>,
 }
@@ -283,10 +283,10 @@ pub struct EndpointView {
     pub spec_version: u64,
     /// Whether the endpoint is inactive only because of a failed health check with retries left, or within
     /// `mesh.start-grace`. Load balancers and DNS use such endpoints if the service has no active one.
-    #[cbor(n(11), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(11), skip_if = "mesh_encoding::is_default")]
     pub is_failing: bool,
     /// Whether this is the ingress or gateway endpoint of a task that is also attached to an encrypted network.
-    #[cbor(n(12), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(12), skip_if = "mesh_encoding::is_default")]
     pub is_encrypted: bool,
 }
 
@@ -324,21 +324,18 @@ pub struct ServiceView {
     /// The service's published ports, in both ingress and host mode.
     #[n(7)]
     pub published: Vec<PublishedView>,
-    /// Unused, and always sent as `false`. Release 0.2.0 cannot decode a view without this field.
-    #[n(8)]
-    pub joins_sockets: bool,
     /// The share of traffic that goes to the new version of the service while a canary update is in progress.
-    #[n(9)]
+    #[n(8)]
     pub canary: Option<Canary>,
     /// The part of the service's network policy that restricts the clients of its published ports.
-    #[cbor(n(10), tag(60002), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(9), skip_if = "mesh_encoding::is_default")]
     pub clients: Option<Policy>,
-    #[cbor(n(11), tag(60003), with = "mesh_encoding::foreign", skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(10), with = "mesh_encoding::foreign", skip_if = "mesh_encoding::is_default")]
     pub routing: Arc<mesh_route::Routing>,
-    #[cbor(n(12), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(11), skip_if = "mesh_encoding::is_default")]
     pub requests: mesh_route::RequestOptions,
     /// The service's complete inbound policy, if it has proxied ports. A node keeps denied callers from its proxy.
-    #[cbor(n(13), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(12), skip_if = "mesh_encoding::is_default")]
     pub callers: Option<Policy>,
 }
 
@@ -357,7 +354,7 @@ pub struct PublishedView {
     #[n(3)]
     pub mode: PublishMode,
     /// Whether the port is published only on 127.0.0.1. See [`LOOPBACK_PORTS`](crate::label::LOOPBACK_PORTS).
-    #[cbor(n(4), tag(60002), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(4), skip_if = "mesh_encoding::is_default")]
     pub loopback_only: bool,
 }
 
@@ -424,14 +421,14 @@ pub struct AssignmentChanges {
     pub secrets: BTreeMap<SecretId, Option<ContentView>>,
     #[n(12)]
     pub configs: BTreeMap<ConfigId, Option<ContentView>>,
-    #[cbor(n(13), tag(60002), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(13), skip_if = "mesh_encoding::is_default")]
     pub policies: BTreeMap<ServiceId, Option<Policy>>,
     /// The new gateway settings, if they changed. Without the tuple, both kinds of `None` would have one encoding.
-    #[cbor(n(14), tag(60003))]
+    #[n(14)]
     pub gateway: Option<(Option<GatewayView>,)>,
-    #[cbor(n(15), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(15), skip_if = "mesh_encoding::is_default")]
     pub certificates: BTreeMap<Host, Option<CertificateView>>,
-    #[cbor(n(16), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(16), skip_if = "mesh_encoding::is_default")]
     pub challenges: BTreeMap<String, Option<String>>,
 }
 

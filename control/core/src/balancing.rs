@@ -22,7 +22,7 @@ pub struct Balancing {
     #[n(2)]
     pub prefer_local: bool,
     /// Whether the service has opted out of preferring the caller's zone.
-    #[cbor(n(3), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(3), skip_if = "mesh_encoding::is_default")]
     pub ignores_zones: bool,
 }
 

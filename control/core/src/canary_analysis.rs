@@ -132,7 +132,7 @@ pub struct Evidence {
     #[n(4)]
     log_ratios: [i64; 5],
     /// The gRPC status in which the canary's errors exceed the old version's the most.
-    #[cbor(n(5), tag(60003))]
+    #[n(5)]
     pub grpc_status: Option<GrpcStatus>,
 }
 
@@ -242,7 +242,7 @@ pub struct Analysis {
     /// cannot pass it.
     #[n(3)]
     pub ready_at: Option<Timestamp>,
-    #[cbor(n(4), tag(60003))]
+    #[n(4)]
     pub finding: Option<Finding>,
 }
 

@@ -235,9 +235,7 @@ impl Dispatcher {
     }
 
     fn cluster(&mut self, entry: Entry<'_>, updates: &mut ChangesByNode, delta: &Delta<Cluster>) {
-        let [old, new] =
-            [entry.before, entry.after].map(|store| (store.encryption(), store.cluster_version()));
-        if old != new {
+        if entry.before.encryption() != entry.after.encryption() {
             entry.after.nodes().for_each(|node| self.queue_peer(entry, updates, node.id));
         }
         let [old, new] = [&delta.old, &delta.new].map(|side| side.as_deref().map(node_view::settings));
@@ -253,17 +251,6 @@ impl Dispatcher {
             for service in
                 entry.after.services().filter(|it| node_view::is_global(it) || it.spec.uses_request_proxy())
             {
-                self.queue_service(
-                    entry,
-                    updates,
-                    self.convergence.sessions().map(|(node, _)| node),
-                    service.id,
-                );
-            }
-        }
-        if entry.before.tracks_releases() != entry.after.tracks_releases() {
-            entry.after.nodes().for_each(|node| self.queue_node_endpoints(entry, updates, node.id));
-            for service in entry.after.services() {
                 self.queue_service(
                     entry,
                     updates,

@@ -7,9 +7,6 @@ use std::net::IpAddr;
 
 use minicbor::{Decode, Encode};
 
-/// The first cluster version that supports cluster-wide encryption.
-pub const ENCRYPTION_VERSION: crate::version::ClusterVersion = 3;
-
 /// The UDP port of the tunnel.
 pub const TUNNEL_PORT: u16 = 7946;
 
@@ -45,9 +42,6 @@ pub enum Stage {
 }
 
 impl Stage {
-    const ALL: [Self; 6] =
-        [Self::Off, Self::Preparing, Self::Encrypting, Self::On, Self::Releasing, Self::Decrypting];
-
     /// Returns whether nodes send all task traffic through the tunnel.
     pub fn encrypts(self) -> bool {
         matches!(self, Self::Encrypting | Self::On | Self::Releasing)
@@ -89,10 +83,6 @@ impl Stage {
             Self::Releasing => "releasing",
             Self::Decrypting => "decrypting",
         }
-    }
-
-    pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|stage| stage.name() == name)
     }
 }
 

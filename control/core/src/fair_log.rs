@@ -54,7 +54,7 @@ impl<K: Ord + Clone, T: Clone, const CAPACITY: usize> FairLog<K, T, CAPACITY> {
         self.entries.range(sequence + 1..).map(|(sequence, entry)| (*sequence, &entry.item))
     }
 
-    pub(crate) fn next_sequence(&self) -> u64 {
+    fn next_sequence(&self) -> u64 {
         self.entries.get_max().map_or(0, |(last, _)| *last) + 1
     }
 

@@ -4,7 +4,7 @@
 
 use std::fmt::Display;
 
-use crate::label::{Declared, LabelError, Parsed};
+use crate::label::{Declared, Parsed};
 use crate::spec::MountSource;
 use crate::store::Store;
 
@@ -13,8 +13,6 @@ use crate::store::Store;
 pub struct LabelFindings {
     /// The labels that are unknown or have an invalid value.
     pub invalid: Vec<String>,
-    /// The labels of removed features.
-    pub retired: Vec<String>,
 }
 
 impl LabelFindings {
@@ -39,10 +37,9 @@ impl LabelFindings {
     fn add<T: Declared>(&mut self, name: impl Display, labels: &Parsed<T>) {
         for problem in labels.problems() {
             let text = format!("{} {name}: {problem}", T::SCOPE.name());
-            match (problem.error, T::declaration(&problem.key)) {
-                (LabelError::Retired { .. }, _) => self.retired.push(text),
-                (_, None) => self.invalid.push(format!("{text}; remove the label")),
-                (_, Some(label)) => self
+            match T::declaration(&problem.key) {
+                None => self.invalid.push(format!("{text}; remove the label")),
+                Some(label) => self
                     .invalid
                     .push(format!("{text}; until you correct the label, it means {}", label.if_invalid)),
             }

@@ -33,14 +33,11 @@ pub use certificate::{
 pub use cron::{EndedRun, ScheduleStatus};
 pub use local_data::{AnonymousVolumes, DirectoryPin, LocalData};
 pub use network::{GATEWAY_NETWORK, Network, TaskEndpoint};
-pub use node::{ADDRESS_PROOF_VERSION, ManagerStatus, Node, NodeDescription, NodeState, NodeStatus};
-pub use release::{RELEASE_VERSION, Release};
+pub use node::{ManagerStatus, Node, NodeDescription, NodeState, NodeStatus};
+pub use release::Release;
 pub use task_state::{ContainerStatus, Health, TaskDeparture, TaskState, TaskStatus};
 pub(crate) use volume::VOLUME_NAME_MAX;
-pub use volume::{
-    CopyState, ScopeOrigin, Stamp, StampAction, StampError, VOLUME_IDENTITY_VERSION, Volume, VolumeCopy,
-    VolumeReport,
-};
+pub use volume::{CopyState, ScopeOrigin, Stamp, StampAction, StampError, Volume, VolumeCopy, VolumeReport};
 pub use volume_set::{MovePhase, VolumeMove, VolumeSet};
 
 /// Version and timestamp metadata, which the store maintains for every object.
@@ -135,12 +132,12 @@ pub struct Cluster {
     #[n(11)]
     pub version: ClusterVersion,
     /// The user accounts that may access the API over TLS, or `None` if there are none.
-    #[cbor(n(12), tag(60002))]
+    #[n(12)]
     pub users: Option<Users>,
     /// The current stage of cluster-wide encryption.
-    #[cbor(n(13), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(13), skip_if = "mesh_encoding::is_default")]
     pub encryption: crate::encryption::Stage,
-    #[cbor(n(14), tag(60003))]
+    #[n(14)]
     pub https: Option<HttpsKeys>,
 }
 
@@ -175,14 +172,14 @@ pub struct Service {
     #[n(8)]
     pub rebalance: Option<Rebalance>,
     /// The nodes on which the replicas have written to local directories, by replica number. The entries outlive the
-    /// tasks, so that scaling down and up again finds the data. `None` if the service predates cluster version 3.
-    #[cbor(n(9), tag(60003))]
-    pub directory_pins: Option<BTreeMap<u32, DirectoryPin>>,
-    #[cbor(n(10), tag(60003), skip_if = "mesh_encoding::is_default")]
+    /// tasks, so that scaling down and up again finds the data.
+    #[n(9)]
+    pub directory_pins: BTreeMap<u32, DirectoryPin>,
+    #[cbor(n(10), skip_if = "mesh_encoding::is_default")]
     pub release: Release,
     /// The state of a scheduled job. It outlives the label `mesh.schedule` until an update runs the job, so that
     /// removing the label does not start a run.
-    #[cbor(n(11), tag(60003))]
+    #[n(11)]
     pub schedule: Option<Box<ScheduleStatus>>,
 }
 
@@ -227,10 +224,10 @@ pub struct UpdateStatus {
     pub failed: BTreeSet<TaskId>,
     /// The state of the automatic canary analysis, if any. If the analysis triggers a rollback, it is kept in the
     /// rollback's status.
-    #[cbor(n(6), tag(60002), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(6), skip_if = "mesh_encoding::is_default")]
     pub analysis: Option<Box<crate::canary_analysis::Analysis>>,
     /// Whether this is a rollback that has kept the network policy, although the previous spec had another one.
-    #[cbor(n(7), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(7), skip_if = "mesh_encoding::is_default")]
     pub kept_policy: bool,
 }
 
@@ -371,10 +368,10 @@ pub struct Task {
     pub volumes: Vec<String>,
     /// The stamps of the task's volumes with cluster scope, as of the task's assignment to its node. The node starts
     /// the task only on current copies with these stamps or later ones.
-    #[cbor(n(20), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(20), skip_if = "mesh_encoding::is_default")]
     pub stamps: BTreeMap<String, Stamp>,
     /// The anonymous volumes that the task mounts instead of new ones, if it is assigned to their node.
-    #[cbor(n(21), tag(60003))]
+    #[n(21)]
     pub inherited: Option<AnonymousVolumes>,
 }
 

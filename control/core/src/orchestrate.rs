@@ -280,8 +280,8 @@ fn end_attachment(draft: &mut Draft<'_>, service: &Arc<Service>) -> bool {
 /// node's listening ports and routes are not compared, because they do not affect tasks that are already placed.
 fn is_same_for_placement(old: &Node, new: &Node) -> bool {
     fn placement_attributes(node: &Node) -> impl PartialEq + '_ {
-        let NodeDescription { hostname, os, arch, engine_labels, resources, generic, .. } = &node.description;
-        (hostname, os, arch, engine_labels, resources, generic)
+        let NodeDescription { hostname, os, arch, engine, resources, generic, .. } = &node.description;
+        (hostname, os, arch, engine, resources, generic)
     }
     old.spec == new.spec && old.status == new.status && placement_attributes(old) == placement_attributes(new)
 }

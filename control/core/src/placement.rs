@@ -148,7 +148,7 @@ impl ConstraintKey {
             Self::PlatformOs => node.description.os.as_str().into(),
             Self::PlatformArch => node.description.arch.as_str().into(),
             Self::NodeLabel(key) => text(node.spec.labels.get(key)),
-            Self::EngineLabel(key) => text(node.description.engine_labels.get(key)),
+            Self::EngineLabel(key) => node.description.engine.labels().remove(key).unwrap_or_default().into(),
         }
     }
 }
@@ -213,7 +213,7 @@ mod tests {
     fn node() -> Node {
         let mut request = init_request();
         request.node.spec.labels = [("zone".to_owned(), "a".to_owned())].into();
-        request.node.description.engine_labels = [("disk".to_owned(), "ssd".to_owned())].into();
+        request.node.description.engine.runtime = Some("docker".to_owned());
         let mut store = Store::default();
         let begin = command::init_cluster(&store, request, Timestamp(1), &mut Seeded(1)).unwrap();
         store.apply(1, &begin).unwrap();
@@ -240,7 +240,7 @@ mod tests {
             ("NODE.LABELS.zone==a", true),
             ("node.labels.none==a", false),
             ("node.labels.none!=a", true),
-            ("engine.labels.disk==ssd", true),
+            ("engine.labels.runtime==docker", true),
         ] {
             let constraint: Constraint = text.parse().unwrap();
             assert_eq!(constraint.matches(&node), fulfilled, "{text}");

@@ -3,23 +3,31 @@
 //! Each node reports its support in its [`EngineInfo`](crate::engine_info::EngineInfo). The scheduler does not place a
 //! task on a node that lacks a feature that the task needs.
 
+use minicbor::{Decode, Encode};
+
 use crate::spec::{ContainerOptions, LogDriver, MountSource};
 
 /// A container feature that some tasks require and that not every runtime supports.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum Feature {
     /// Support for the log driver that the task uses.
+    #[n(0)]
     LogDriver,
     /// Support for every volume driver that the task uses.
+    #[n(1)]
     VolumeDriver,
     /// Support for all options of the `journald` and `syslog` log drivers. Without this feature, a task can set `tag`,
     /// `syslog-facility` and a local or UDP `syslog-address`, but no other option.
+    #[n(2)]
     ExtendedLogOptions,
     /// Mounting a path inside a volume.
+    #[n(3)]
     VolumeSubpath,
     /// Running in the node's network namespace.
+    #[n(4)]
     HostNetwork,
     /// Applying an AppArmor profile.
+    #[n(5)]
     AppArmor,
 }
 
@@ -76,10 +84,13 @@ impl Feature {
 }
 
 /// The drivers and features of a node's runtime. An empty list imposes no restriction.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct RuntimeSupport {
+    #[n(0)]
     pub log_drivers: Vec<String>,
+    #[n(1)]
     pub volume_drivers: Vec<String>,
+    #[n(2)]
     pub unsupported: Vec<Feature>,
 }
 

@@ -78,11 +78,11 @@ pub struct ServiceSpec {
     pub registry_login: SecretString,
     /// Whether the client listed the networks in the deprecated API field `Spec.Networks`. If so, the API returns them
     /// in that field.
-    #[cbor(n(9), tag(60002), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(9), skip_if = "mesh_encoding::is_default")]
     pub legacy_networks: bool,
     /// The driver options for each of the service's networks. They have no effect, and are stored only so that the API
     /// can return them.
-    #[cbor(n(10), tag(60002), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(10), skip_if = "mesh_encoding::is_default")]
     pub network_options: BTreeMap<NetworkId, Labels>,
 }
 
@@ -309,10 +309,10 @@ pub struct NetworkSpec {
     #[n(7)]
     pub mtu: Option<u16>,
     /// The part of `subnet` from which tasks and virtual IPs get their addresses. `None` means the whole subnet.
-    #[cbor(n(8), tag(60002))]
+    #[n(8)]
     pub ip_range: Option<IpRange>,
     /// Driver options that have no effect. They are stored only so that the API can return them.
-    #[cbor(n(9), tag(60002), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(9), skip_if = "mesh_encoding::is_default")]
     pub other_options: Labels,
 }
 
@@ -455,7 +455,7 @@ pub struct ClusterSpec {
     #[n(12)]
     pub raft_ticks: RaftTicks,
     /// A counter that clients change to request a rotation of the root certificate.
-    #[cbor(n(13), tag(60002), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(13), skip_if = "mesh_encoding::is_default")]
     pub force_rotate: u64,
 }
 

@@ -6,10 +6,10 @@
 
 use std::fmt;
 
-use mesh_encoding::FIRST_VERSION;
+pub use mesh_encoding::FIRST_VERSION;
 use minicbor::{Decode, Encode};
 
-/// A version of the formats that nodes store and exchange. The first version is 1.
+/// A version of the formats that nodes store and exchange.
 pub type ClusterVersion = u16;
 
 /// The cluster versions that a meshd binary supports. Both ends are inclusive.
@@ -23,7 +23,7 @@ pub struct VersionRange {
 
 impl VersionRange {
     /// The versions that this binary supports. Raise `max` in the first release that adds a versioned field.
-    pub const SUPPORTED: Self = Self { min: FIRST_VERSION, max: 3 };
+    pub const SUPPORTED: Self = Self { min: FIRST_VERSION, max: 4 };
 
     pub fn contains(self, version: ClusterVersion) -> bool {
         (self.min..=self.max).contains(&version)

@@ -214,9 +214,6 @@ pub struct Settings {
     /// known to benefit, and `off` otherwise.
     #[arg(long, value_name = "auto|native|generic|off", env = "MESHD_XDP")]
     pub xdp: Option<String>,
-    /// Removed after release 0.2.0. meshd logs a warning instead of failing, so that an upgraded node still starts.
-    #[arg(long, value_name = "VALUE", env = "MESHD_SOCKET_LB", hide = true)]
-    pub socket_lb: Option<String>,
     /// Count this node's traffic for the service map and for canary analysis [default: on].
     #[arg(long, value_name = "on|off", env = "MESHD_TRAFFIC_METRICS")]
     pub traffic_metrics: Option<String>,

@@ -74,8 +74,6 @@ pub struct Config {
     pub uplinks: Vec<String>,
     /// XDP mode for the interface with the data path address. Defaults to `auto`.
     pub xdp: XdpMode,
-    /// Whether the removed setting `socket-lb` is present, which causes a warning.
-    pub has_socket_lb: bool,
     /// Whether this node counts its traffic for the service map. Defaults to `true`.
     pub traffic_metrics: bool,
     /// Interval at which this node rotates its key for encrypted overlay networks. At least 5 seconds; defaults to 12
@@ -145,7 +143,6 @@ struct ConfigFile {
     docker_host: Option<String>,
     docker_dir: Option<PathBuf>,
     xdp: Option<String>,
-    socket_lb: Option<String>,
     traffic_metrics: Option<String>,
     overlay_key_rotation: Option<String>,
     image_gc_age: Option<String>,
@@ -208,7 +205,6 @@ impl Config {
             data_path_port: settings.data_path_port.or(file.data_path_port),
             uplinks,
             xdp: xdp.parse().map_err(|reason: &str| invalid_value("xdp", &xdp, reason))?,
-            has_socket_lb: settings.socket_lb.or(file.socket_lb).is_some(),
             traffic_metrics: switch("traffic-metrics", settings.traffic_metrics.or(file.traffic_metrics))?,
             overlay_key_rotation: key_rotation(
                 settings.overlay_key_rotation.or(file.overlay_key_rotation).as_deref().unwrap_or("12h"),
@@ -368,16 +364,6 @@ mod tests {
     use mesh_core::spec::GenericAmount;
 
     use super::*;
-
-    #[test]
-    fn removed_setting_is_accepted_and_reported() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        for (text, expected) in [("", false), ("socket-lb = \"auto\"", true)] {
-            fs::write(&file, text).unwrap();
-            let settings = Settings { config: Some(file.path().to_owned()), ..Settings::default() };
-            assert_eq!(Config::new(settings).unwrap().has_socket_lb, expected);
-        }
-    }
 
     #[test]
     fn flags_override_file_and_file_overrides_defaults() {

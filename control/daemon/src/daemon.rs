@@ -227,8 +227,7 @@ impl Daemon {
         let keys = Keys::for_first_manager(state.identity(), identity, unlock, autolock)?;
         let raft_id = new_cluster.membership.raft_id.unwrap_or(FIRST_MANAGER);
         let own = LocalManager { raft_id, addr: new_cluster.membership.manager_addr() };
-        let (raft, transport) =
-            manager_lifecycle::raft_config(state, &keys, own, new_cluster.membership.cluster_version)?;
+        let (raft, transport) = manager_lifecycle::raft_config(state, &keys, own)?;
         let raft = match new_cluster.backup {
             Some(backup) => Raft::restore(raft, backup, new_cluster.first).await,
             None => Raft::bootstrap(raft, new_cluster.first).await,
@@ -398,7 +397,7 @@ async fn wait_for_volume_report(member: &ActiveNode, node: NodeId) {
     let mut commits = raft.commits();
     let is_pending = || {
         let store = raft.store();
-        store.tracks_volumes() && store.node(node).is_some_and(|node| node.description.volumes.is_none())
+        store.node(node).is_some_and(|node| node.description.volumes.is_none())
     };
     while is_pending() && commits.recv().await.is_ok() {}
 }

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_agent::host::node_description::{self, Describer};
+use mesh_agent::host::node_description::Describer;
 use mesh_core::spec::Availability;
-use mesh_core::version::VersionRange;
+use mesh_core::version::ClusterVersion;
 use mesh_identity::tls::{NodeIdentity, joiner_config};
 use mesh_identity::{CertificateRequest, IdentityError, JoinToken, ReloadableTls, TrustBundle};
 use mesh_rpc::backoff::Backoff;
@@ -137,7 +137,6 @@ impl JoinClient {
                 String::new()
             },
             availability: Some(envelope::seal(&self.availability)),
-            interface_addrs: node_description::addresses().into_iter().map(u32::from).collect(),
         }
     }
 
@@ -175,7 +174,7 @@ impl JoinClient {
             raft_id: None,
             listen_addr: self.addresses.listen,
             advertise_addr: self.addresses.advertise,
-            advertise_port: Some(self.addresses.advertise_port),
+            advertise_port: self.addresses.advertise_port,
             data_path_addr: self.addresses.data_path,
             address_origins: self.addresses.origins.clone(),
             joined_through: JoinAddresses::new(&self.remotes, &managers),
@@ -183,7 +182,7 @@ impl JoinClient {
             runtime: self.runtime,
             leaving: false,
             forcing: false,
-            cluster_version: VersionRange::SUPPORTED.min.max(given.cluster_version.try_into().unwrap_or(0)),
+            cluster_version: given.cluster_version.try_into().unwrap_or(ClusterVersion::MAX),
         };
         for warning in &given.warnings {
             tracing::warn!("{warning}");

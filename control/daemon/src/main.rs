@@ -92,12 +92,6 @@ fn with_config(mut settings: Settings, work: impl FnOnce(&Config) -> ExitCode) -
     if let Err(error) = log::start(&config.log_level) {
         return fail(&error, EX_CONFIG);
     }
-    if config.has_socket_lb {
-        tracing::warn!(
-            "the setting socket-lb has no effect, because sockmap redirect was removed; delete it from the \
-             configuration file, the command line and the environment (MESHD_SOCKET_LB)"
-        );
-    }
     work(&config)
 }
 

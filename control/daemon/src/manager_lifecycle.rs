@@ -124,8 +124,7 @@ impl NodeContext {
     /// Builds the Raft configuration and peer transport for the manager `own`, using this node's Raft timeouts and
     /// limits.
     fn raft_config(&self, own: LocalManager) -> Result<(RaftConfig, PeerTransport), DaemonError> {
-        let version = self.membership_file.now().cluster_version;
-        let (mut config, transport) = raft_config(&self.state, &self.keys, own, version)?;
+        let (mut config, transport) = raft_config(&self.state, &self.keys, own)?;
         config.replica.raft = self.raft;
         Ok((config, transport))
     }

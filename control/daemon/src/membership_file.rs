@@ -123,7 +123,7 @@ mod tests {
             raft_id: None,
             listen_addr: ([0, 0, 0, 0], 2377).into(),
             advertise_addr: [192, 0, 2, 11].into(),
-            advertise_port: None,
+            advertise_port: 2377,
             data_path_addr: [192, 0, 2, 11].into(),
             address_origins: crate::addresses::Origins::default(),
             managers: Vec::new(),

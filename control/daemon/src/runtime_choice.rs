@@ -160,7 +160,7 @@ pub async fn follow(
     Ok(membership)
 }
 
-/// Publishes the runtime's drivers and unsupported features as engine labels in this node's description. A background
+/// Publishes the runtime's drivers and unsupported features in this node's description. A background
 /// task keeps the labels current until `stop` is cancelled.
 ///
 /// Waits up to `FIRST_SUPPORT_TIMEOUT` for the runtime's first response, so that the labels are already set when the

@@ -110,7 +110,8 @@ pub fn run(config: &Config) -> Result<(), StartError> {
     if crate::reset::has_foreign_entries(&config.data_dir) {
         return Err(StartError::ForeignDataDir { path: config.data_dir.clone() });
     }
-    StateDir::new(config.data_dir.clone()).create().map_err(DaemonError::from)?;
+    let state = StateDir::new(config.data_dir.clone());
+    state.check_version().and_then(|()| state.create()).map_err(DaemonError::from)?;
     create_run_dir(config)?;
     let lock = lock(config)?;
     mesh_identity::tls::install_crypto_provider();
@@ -137,9 +138,11 @@ async fn serve_with_priorities(config: Config) -> Result<Stop, StartError> {
 }
 
 /// Stops the tasks and helper processes that a stopped daemon has left running. Does nothing if the node is not in a
-/// cluster. Fails if the daemon is running.
+/// cluster. Fails if the daemon is running, or if this meshd does not support the cluster's version.
 pub fn stop_tasks(config: &Config) -> Result<(), StartError> {
-    if StateDir::new(config.data_dir.clone()).cluster().try_exists()? {
+    let state = StateDir::new(config.data_dir.clone());
+    state.check_version().map_err(DaemonError::from)?;
+    if state.cluster().try_exists()? {
         let _lock = lock(config)?;
         mesh_identity::tls::install_crypto_provider();
         raise_open_files().map_err(io::Error::from)?;

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 use mesh_core::id::{ClusterId, NodeId};
 use mesh_core::spec::Role;
-use mesh_core::version::{ClusterVersion, VersionRange};
+use mesh_core::version::{ClusterVersion, FIRST_VERSION, VersionRange};
 use mesh_identity::files::{FileError, create_private_dir, write_private};
 use mesh_process::quarantine::move_aside;
 use serde::{Deserialize, Serialize};
@@ -21,11 +21,14 @@ use sha2::{Digest, Sha256};
 use crate::addresses::{Addresses, Origins};
 use crate::runtime_choice::NodeRuntime;
 
-/// Format version of `node.json`. Builds before release 0.2.0 wrote version 1.
+/// Format version of `node.json`.
 const FORMAT_VERSION: u32 = 2;
 
-const UNRELEASED_FORMAT: &str = "it was written by a development build that is older than release 0.2.0; start that \
-     build again, run `meshctl swarm leave --force`, and then create or join a cluster with this meshd";
+/// The reason and the advice for refusing a membership that is older than [`FIRST_VERSION`].
+const OBSOLETE: &str = "it was written by release 0.3.0 or earlier, which cannot be upgraded. Nothing was changed, and \
+     running tasks keep running. To get the data out, install that release again and save each volume with `meshctl \
+     volume backup NAME FILE`. Then stop meshd and run `meshd reset`, which deletes this node's state and volumes. \
+     Create a cluster with the new release, and load the volumes with `meshctl volume restore`";
 
 /// A node's persisted cluster membership. Add new fields with `#[serde(default)]`, so that existing files still load.
 /// An older meshd ignores unknown fields.
@@ -49,15 +52,14 @@ pub struct Membership {
     pub listen_addr: SocketAddr,
     /// IP address that other nodes use to reach this node.
     pub advertise_addr: IpAddr,
-    /// TCP port that other nodes use to reach this node when it is a manager. `None` means the listen port.
-    pub advertise_port: Option<u16>,
+    /// TCP port that other nodes use to reach this node when it is a manager.
+    pub advertise_port: u16,
     /// IP address of this node's overlay tunnel endpoint.
     pub data_path_addr: IpAddr,
     /// The record of how the node's addresses were selected.
     pub address_origins: Origins,
     /// Last known addresses of the managers.
     pub managers: Vec<SocketAddr>,
-    #[serde(default)]
     pub joined_through: JoinAddresses,
     /// Runtime that runs this node's tasks.
     pub runtime: NodeRuntime,
@@ -70,8 +72,7 @@ pub struct Membership {
 impl Membership {
     /// Returns the address that other nodes use to reach this node when it is a manager.
     pub fn manager_addr(&self) -> SocketAddr {
-        let port = self.advertise_port.unwrap_or(self.listen_addr.port());
-        SocketAddr::new(self.advertise_addr, port)
+        SocketAddr::new(self.advertise_addr, self.advertise_port)
     }
 
     /// Returns the node's addresses together with the record of how they were selected.
@@ -79,7 +80,7 @@ impl Membership {
         Addresses {
             listen: self.listen_addr,
             advertise: self.advertise_addr,
-            advertise_port: self.manager_addr().port(),
+            advertise_port: self.advertise_port,
             data_path: self.data_path_addr,
             origins: self.address_origins.clone(),
         }
@@ -88,7 +89,7 @@ impl Membership {
     pub fn set_addresses(&mut self, addresses: Addresses) {
         let Addresses { listen, advertise, advertise_port, data_path, origins } = addresses;
         (self.listen_addr, self.data_path_addr) = (listen, data_path);
-        (self.advertise_addr, self.advertise_port) = (advertise, Some(advertise_port));
+        (self.advertise_addr, self.advertise_port) = (advertise, advertise_port);
         self.address_origins = origins;
     }
 }
@@ -219,6 +220,19 @@ impl StateDir {
         Self::read(self.membership_copy())
     }
 
+    /// Fails if the node is in a cluster whose version this meshd does not support. Changes no file. The second copy
+    /// decides if the membership file is missing or corrupt, because meshd would then stop tasks or repair files.
+    pub fn check_version(&self) -> Result<(), FileError> {
+        let loaded = match self.load() {
+            Ok(None) | Err(FileError::Corrupt { .. }) => self.load_copy(),
+            loaded => loaded,
+        };
+        match loaded {
+            Err(error @ FileError::Incompatible { .. }) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     fn read(path: PathBuf) -> Result<Option<Membership>, FileError> {
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
@@ -235,11 +249,13 @@ impl StateDir {
         match file.format {
             FORMAT_VERSION if checksum(&file.membership) == file.sha256 => {}
             FORMAT_VERSION => return Err(corrupt(&"checksum mismatch")),
-            1 => return Err(incompatible(UNRELEASED_FORMAT.to_owned())),
             other => return Err(corrupt(&format_args!("unknown format version {other}"))),
         }
         let text = file.membership.get();
         let VersionField { cluster_version } = serde_json::from_str(text).map_err(|error| corrupt(&error))?;
+        if cluster_version < FIRST_VERSION {
+            return Err(incompatible(OBSOLETE.to_owned()));
+        }
         VersionRange::SUPPORTED.check(cluster_version).map_err(|error| incompatible(error.to_string()))?;
         serde_json::from_str(text).map(Some).map_err(|error| corrupt(&error))
     }
@@ -322,7 +338,7 @@ mod tests {
             raft_id: Some(1),
             listen_addr: ([0, 0, 0, 0], 2377).into(),
             advertise_addr: [192, 0, 2, 11].into(),
-            advertise_port: Some(2377),
+            advertise_port: 2377,
             data_path_addr: [192, 0, 2, 11].into(),
             address_origins: Origins::default(),
             managers: vec![([192, 0, 2, 11], 2377).into()],
@@ -364,6 +380,25 @@ mod tests {
         let error = load(VersionRange::SUPPORTED.max + 1).unwrap_err();
         assert!(matches!(error, FileError::Incompatible { .. }), "{error}");
         assert!(error.to_string().contains("install a newer meshd"), "{error}");
+    }
+
+    #[test]
+    fn unsupported_release_is_recognised_by_either_copy() {
+        for (cluster_version, role) in [(1, Role::Manager), (3, Role::Worker)] {
+            let dir = tempfile::tempdir().unwrap();
+            let state = StateDir::new(dir.path().to_owned());
+            state.check_version().unwrap();
+            state.save(&membership()).unwrap();
+            state.check_version().unwrap();
+            let is_refused =
+                || state.check_version().is_err_and(|error| error.to_string().ends_with(OBSOLETE));
+            state.save(&Membership { cluster_version, role, ..membership() }).unwrap();
+            assert!(is_refused());
+            fs::write(state.membership_file(), "corrupt").unwrap();
+            assert!(is_refused());
+            fs::remove_file(state.membership_file()).unwrap();
+            assert!(is_refused());
+        }
     }
 
     #[test]

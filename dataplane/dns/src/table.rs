@@ -173,10 +173,10 @@ pub struct Client {
     #[n(5)]
     pub upstreams: Vec<SocketAddr>,
     /// The network policy ID of the task's service, or 0 if the service has no `mesh.egress` label.
-    #[cbor(n(6), tag(60002), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(6), skip_if = "mesh_encoding::is_default")]
     pub egress_policy: u64,
     /// Name of the task's service. Empty for standalone containers and host processes.
-    #[cbor(n(7), tag(60002), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(7), skip_if = "mesh_encoding::is_default")]
     pub service: String,
 }
 

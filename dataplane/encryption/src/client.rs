@@ -14,18 +14,9 @@ use crate::wire::ANY;
 pub struct Launch(Location);
 
 impl Launch {
-    /// Describes a server for `settings` that has the control socket `control`.
-    ///
-    /// The server listens on all addresses, except while the cluster can be downgraded. A meshd of release 0.2.0 binds
-    /// the wildcard address itself, and would take the datagrams until it has replaced the server.
-    pub fn new(control: PathBuf, settings: &Settings) -> Self {
-        let only = settings.source.filter(|_| settings.peers.values().any(|peer| peer.is_legacy));
-        Self(Location {
-            control,
-            listen: (only.unwrap_or(ANY), ENCRYPTION_PORT).into(),
-            second_port: None,
-            netns: None,
-        })
+    /// Describes a server that has the control socket `control` and listens on all addresses.
+    pub fn new(control: PathBuf) -> Self {
+        Self(Location { control, listen: (ANY, ENCRYPTION_PORT).into(), second_port: None, netns: None })
     }
 }
 
@@ -41,12 +32,6 @@ impl Helper for Launch {
 
     fn location(&self) -> &Location {
         &self.0
-    }
-
-    /// After a downgrade to 0.2.0, a standby would restart the server that meshd has just killed. meshd can then unlink
-    /// the new control socket, which leaves the TAP device with a server that nobody can reach.
-    fn needs_standby(settings: &Settings) -> bool {
-        settings.peers.values().any(|peer| !peer.is_legacy)
     }
 
     fn command_line(&self) -> (&Path, Vec<OsString>) {

@@ -5,7 +5,7 @@
 //!
 //! | Kind | Contents |
 //! |---|---|
-//! | 0 | A piece of any other frame (`pieces.rs`). Before cluster version 3, all frames are sent in pieces. |
+//! | 0 | A piece of any other frame (`pieces.rs`) |
 //! | 1 | Whole frames, each after its length (2 bytes) |
 //! | 2 | One segment of a large TCP frame (`segments.rs`) |
 //! | 3 | A [`Probe`], which is padded to the size that it tests |
@@ -118,9 +118,9 @@ impl Encoder {
     }
 
     /// Splits a frame to fit `mtu`, and calls `each` with every message. All messages except the last have one size.
-    pub fn split(&mut self, frame: &[u8], mtu: u16, only_pieces: bool, mut each: impl FnMut(&[u8])) {
+    pub fn split(&mut self, frame: &[u8], mtu: u16, mut each: impl FnMut(&[u8])) {
         self.number = self.number.wrapping_add(1);
-        if only_pieces || segments::split(frame, self.number, mtu, &mut self.message, &mut each).is_none() {
+        if segments::split(frame, self.number, mtu, &mut self.message, &mut each).is_none() {
             pieces::split_frame(frame, self.number, mtu, each);
         }
     }

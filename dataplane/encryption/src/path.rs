@@ -17,8 +17,6 @@ pub const ROUND: Duration = Duration::from_millis(250);
 
 /// Number of rounds without a packet after which a nearby peer is lost.
 const LOST_AFTER: u32 = 4;
-/// The value of [`LOST_AFTER`] for a peer that sends only a keepalive every two seconds.
-const LEGACY_LOST_AFTER: u32 = 24;
 /// Number of rounds without a reply after which any working route replaces the route to a nearby peer.
 const REPLACE_AFTER: u32 = 2;
 
@@ -100,8 +98,6 @@ pub fn framing_mtu(route: Route, size: u16) -> u16 {
 pub struct Path {
     /// The size of the largest IP packet that this node can send, in bytes.
     pub limit: u16,
-    /// Whether the peer does not understand probes.
-    pub is_legacy: bool,
     /// The routes, of which the first is in use.
     candidates: Vec<Candidate>,
     preferred: Option<Route>,
@@ -170,7 +166,7 @@ impl Path {
     pub fn heard(&mut self, hop: Hop) {
         let index = self.learn(hop);
         self.candidates[index].hop = hop;
-        (self.silence, self.has_answered) = (0, self.has_answered || self.is_legacy);
+        self.silence = 0;
         if index != 0 && !self.candidates[0].works() {
             self.switch(index);
         }
@@ -213,7 +209,7 @@ impl Path {
 
     /// Returns the route in use, and the MTU for the framing on that route.
     pub fn current(&self) -> Option<(Hop, u16)> {
-        let size = if self.is_legacy { self.limit } else { self.mtu.unwrap_or(BASE_MTU).min(self.limit) };
+        let size = self.mtu.unwrap_or(BASE_MTU).min(self.limit);
         self.candidates.first().map(|route| (route.hop, framing_mtu(route.hop.route(), size)))
     }
 
@@ -227,12 +223,12 @@ impl Path {
 
     /// Returns whether the peer has missed a whole round, as it does when it has lost its sessions.
     pub fn is_quiet(&self) -> bool {
-        self.silence > if self.is_legacy { LEGACY_LOST_AFTER } else { REPLACE_AFTER }
+        self.silence > REPLACE_AFTER
     }
 
     fn is_silent(&self) -> bool {
         let slack = self.candidates.first().map_or(0, Candidate::slack);
-        self.silence > if self.is_legacy { LEGACY_LOST_AFTER } else { LOST_AFTER + slack }
+        self.silence > LOST_AFTER + slack
     }
 
     /// Returns whether this round searches for a direct route because none works.
@@ -259,7 +255,7 @@ impl Path {
     /// Starts a round, and returns its probes. `clock` is the value for [`Probe::sent`].
     pub fn round(&mut self, clock: u32) -> Vec<(Hop, Probe)> {
         (self.round, self.silence) = (self.round.wrapping_add(1), self.silence.saturating_add(1));
-        let Some(current) = self.candidates.first().filter(|_| !self.is_legacy) else { return Vec::new() };
+        let Some(current) = self.candidates.first() else { return Vec::new() };
         let (reports_silence, in_use) = (self.is_silent(), current.id);
         let is_overdue = !reports_silence && (current.unanswered > 0 || current.round_trip.is_none());
         let searches = is_overdue || self.seeks_direct_route() || self.round.is_multiple_of(SEARCH_ROUNDS.1);

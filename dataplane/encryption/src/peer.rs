@@ -99,16 +99,13 @@ impl Peer {
         self.queued.retain(|(since, _)| now - *since < QUEUE.1);
     }
 
-    /// Sends one round of probes, or a keepalive if the peer would not understand them.
+    /// Sends one round of probes.
     pub fn probe(&mut self, outbox: &mut Outbox, clock: u32) {
         let probes = self.path.round(clock);
         let Some(pair) = self.session.map(|index| &mut self.pairs[index]) else { return };
         for (hop, probe) in probes {
             let message = self.encoder.control(&Control::Probe(probe), framing_mtu(hop.route(), probe.size));
             pair.seal(message, hop, outbox);
-        }
-        if let Some((hop, _)) = self.path.current().filter(|_| self.path.is_legacy) {
-            pair.seal(&[], hop, outbox);
         }
     }
 
@@ -125,7 +122,7 @@ impl Peer {
             self.queued.extend((self.queued.len() < QUEUE.0).then(|| (now, frame.to_vec())));
             return;
         };
-        while !self.path.is_legacy {
+        loop {
             if self.encoder.pack(frame, mtu) {
                 return;
             }
@@ -133,8 +130,7 @@ impl Peer {
                 break;
             }
         }
-        self.encoder
-            .split(frame, mtu, self.path.is_legacy, |message| self.pairs[index].seal(message, hop, outbox));
+        self.encoder.split(frame, mtu, |message| self.pairs[index].seal(message, hop, outbox));
         self.path.sent(frame.len());
     }
 

@@ -12,7 +12,7 @@ use crate::keys::{PrivateKey, PublicKey};
 pub const SUBCOMMAND: &str = "encryption-server";
 
 /// Version of the control protocol. Increment it when [`Settings`] or the reply changes.
-pub const PROTOCOL: u16 = 3;
+pub const PROTOCOL: u16 = 4;
 
 /// Keys and peers of the encryption server.
 ///
@@ -47,11 +47,8 @@ pub struct PeerSettings {
     /// Upper limit of the path MTU to the peer, in bytes.
     #[n(1)]
     pub mtu: u16,
-    /// Whether the peer may predate cluster version 3, and so understand only frames that are sent in pieces.
-    #[n(2)]
-    pub is_legacy: bool,
     /// The addresses at which the peer may be reachable. The first wins among equally fast addresses.
-    #[n(3)]
+    #[n(2)]
     pub candidates: Vec<IpAddr>,
 }
 

@@ -124,7 +124,7 @@ impl Router {
             let relays = settings.relays.iter().filter(|relay| *relay != number);
             let relayed = relays.map(|&relay| Hop::Relayed { relay, peer: *number });
             peer.path.configure(&wanted.candidates.iter().map(direct).chain(relayed).collect::<Vec<_>>());
-            (peer.path.limit, peer.path.is_legacy) = (wanted.mtu, wanted.is_legacy);
+            peer.path.limit = wanted.mtu;
             peer.run_timers(&mut self.outbox, now);
         }
         self.owners.retain(|index, number| {

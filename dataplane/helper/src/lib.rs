@@ -52,11 +52,6 @@ pub trait Helper: Sized + Send + Sync + 'static {
 
     fn location(&self) -> &Location;
 
-    /// Returns whether a helper that has a [standby](Self::STANDBY) needs that process while it serves `table`.
-    fn needs_standby(_table: &Self::Table) -> bool {
-        true
-    }
-
     /// Returns the executable, and all arguments except the flags of [`Location`].
     fn command_line(&self) -> (&Path, Vec<OsString>);
 
@@ -121,7 +116,6 @@ impl Location {
         let executable = inspect(executable)?;
         Ok(Identity {
             protocol,
-            pid: std::process::id(),
             listen: self.listen,
             netns: inspect(self.netns.as_deref().unwrap_or(Path::new("/proc/self/ns/net")))?.ino(),
             executable: (executable.dev(), executable.ino()),

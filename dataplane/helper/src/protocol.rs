@@ -79,9 +79,6 @@ pub struct Identity {
     /// The helper's value of [`crate::Helper::PROTOCOL`].
     #[n(0)]
     pub protocol: u16,
-    /// The process ID, which release 0.2.0 requires. It is unverified, so never send a signal to it.
-    #[n(1)]
-    pub pid: u32,
     #[n(2)]
     pub listen: SocketAddr,
     /// Inode number of the network namespace in [`crate::Location::netns`].
@@ -237,7 +234,6 @@ mod tests {
         assert!(matches!(receive(&[0, 0, 0, 9, 0, 0, 1]).await, Err(Error::Closed)));
         assert!(matches!(receive(&[0, 0, 0, 4, 0, 0, 0, 0]).await, Err(Error::Malformed(_))));
         assert!(matches!(receive(&[0, 0, 0, 3, 0, 1, 0]).await, Err(Error::Unexpected)));
-        // The last frame is the greeting of the encryption server of release 0.2.0.
         for frame in [&[0, 0, 0, 1, 0, 0], &[0, 0, 1, 1, 0, 0], &[0, 0x20, 0, 1, 0, 1], b"{\"addr"] {
             assert!(matches!(receive(frame).await, Err(Error::Length { .. })), "{frame:?}");
         }

@@ -335,8 +335,8 @@ impl Maps {
     }
 }
 
-/// Returns a bitmap of the node's ports that are not published and have no flow. The conntrack maps are read because
-/// release 0.2.0 does not record its flows in [`map::EGRESS_PORTS`].
+/// Returns a bitmap of the node's ports that are not published and have no incoming flow. The programs record the ports
+/// of egress flows in [`map::EGRESS_PORTS`].
 fn unused_ports(pins: &Pins) -> Result<Vec<u64>, BpfMapError> {
     let mut bitmap = vec![u64::MAX; map::PORT_BITMAP_LEN as usize];
     let mut claim = |port| {
@@ -349,9 +349,8 @@ fn unused_ports(pins: &Pins) -> Result<Vec<u64>, BpfMapError> {
     // Read `FLOWS` last, because the programs move entries there from the other two maps.
     for name in [map::FLOWS_OPENING, map::REQUEST_FLOWS, map::FLOWS] {
         Hash::<FlowKey, Flow>::open(pins, name)?.walk(|key, flow| {
-            let incoming =
-                if flow.kind == Kind::Egress as u8 { Direction::Reverse } else { Direction::Forward };
-            if key.vni == INGRESS_VNI && flow.direction == incoming as u8 {
+            let is_incoming = flow.kind != Kind::Egress as u8 && flow.direction == Direction::Forward as u8;
+            if key.vni == INGRESS_VNI && is_incoming {
                 claim(key.tuple.dport);
             }
             true

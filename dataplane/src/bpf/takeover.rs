@@ -14,7 +14,7 @@ use aya::programs::links::FdLink;
 use mesh_abi::conntrack::SECOND;
 use mesh_abi::map;
 
-use super::maps::{Hash, Maps};
+use super::maps::Maps;
 use super::pins::{BpfMapError, FlowCapacity, Pins};
 use super::programs::Programs;
 use super::sys::copy_entries;
@@ -55,7 +55,6 @@ pub fn take_over(
         let path = pins.map(name);
         fs::rename(pins.replacement(name), &path).map_err(HostError::file("replace", &path))?;
     }
-    stop_sockmap_redirect(pins)?;
     pins.remove_unknown()?;
     pause.map(Pause::end).transpose()?;
     for error in errors {
@@ -63,19 +62,6 @@ pub fn take_over(
     }
     let maps = Maps::open(pins, programs.take_map(map::FOREIGN_PORTS)?)?;
     Ok((programs, maps, attached))
-}
-
-/// Makes the sockets that release 0.2.0 has added to its sockmap send ordinary packets, to which network policy applies.
-///
-/// Such a socket keeps the old programs and their maps until it is closed, even after they are unpinned. The programs
-/// redirect only for the tasks in `SOCKET_OWNERS`. Emptying the sockmap instead would discard unread data.
-fn stop_sockmap_redirect(pins: &Pins) -> Result<(), BpfMapError> {
-    const OWNERS: &str = "SOCKET_OWNERS";
-    if !pins.map(OWNERS).exists() {
-        return Ok(());
-    }
-    let mut owners = Hash::<[u8; 16], u32>::open(pins, OWNERS)?;
-    owners.read_all::<Vec<_>>()?.iter().try_for_each(|(owner, _)| owners.remove(owner))
 }
 
 /// Copies the entries of the pinned map `name` to its replacement, if the two layouts allow that.

@@ -8,8 +8,7 @@ use mesh_abi::balancing;
 use mesh_abi::balancing::{ENCRYPTED_ONLY, LOOPBACK_ONLY};
 use mesh_abi::net::{
     BLOCK_METADATA, DRAINING, DnsClient, EGRESS, ENCRYPTED, Endpoint, HOST_TUNNELS, NodeAddress, NodeConfig,
-    OFF_LINK, PUBLISHED_ONLY, Peer, REFUSE_PLAINTEXT, REPLY_DIRECT, SERVICE_KNOWN, SHARED, TaskInterface,
-    UNPROVEN,
+    OFF_LINK, PUBLISHED_ONLY, Peer, REFUSE_PLAINTEXT, REPLY_DIRECT, SHARED, TaskInterface, UNPROVEN,
 };
 use mesh_abi::policy::peer_key;
 use mesh_abi::{Be16, Be32};
@@ -125,8 +124,7 @@ impl DesiredMaps {
         let of_kept = kept_addresses::frontends(state, services).flat_map(|(_, _, backends)| backends);
         let serving: BTreeSet<EndpointId> = of_vips.chain(of_ports).chain(of_kept).copied().collect();
         for (id, endpoint) in &state.endpoints {
-            let flags = SERVICE_KNOWN
-                | if serving.contains(id) { 0 } else { DRAINING }
+            let flags = if serving.contains(id) { 0 } else { DRAINING }
                 | if state.networks.get(&endpoint.vni).is_some_and(|it| it.ingress) {
                     PUBLISHED_ONLY
                 } else {

@@ -1,7 +1,7 @@
 //! Generates `docs/reference/labels.md` from the declarations in `mesh-labels`, and checks that no other code spells
 //! out a label's key.
 
-use mesh_core::label::{Declaration, Declared, INTERNAL, LabelError, Parsed, RETIRED, SCOPES, Scope};
+use mesh_core::label::{Declaration, Declared, INTERNAL, LabelError, Parsed, SCOPES, Scope};
 use mesh_core::version::VersionRange;
 use proc_macro2::{TokenStream, TokenTree};
 use syn::visit::{self, Visit};
@@ -52,10 +52,6 @@ fn labels_reference_page_is_current() {
         "## Internal labels".to_owned(),
         "meshd sets these labels for its own use. You cannot set them.".to_owned(),
         page::table(["Label", "Purpose"], INTERNAL.iter().map(|(key, purpose)| row(key, purpose))),
-        "## Removed labels".to_owned(),
-        "These labels have no effect, and you cannot add them. An object that has one can still be updated."
-            .to_owned(),
-        page::table(["Label", "Removed feature"], RETIRED.iter().map(|label| row(label.key, label.feature))),
     ]);
     page::check("labels.md", "Labels", &blocks);
 }
@@ -80,8 +76,8 @@ fn one_declaration_gives_parser_validation_version_gate_and_reference_row() {
     let message = r#"label mesh.sharing: expected "cluster" or "node", got "rack""#;
     assert_eq!(invalid.check_request().unwrap_err().to_string(), message);
 
-    assert_eq!((absent.check_write(None, 2), valid.check_write(None, 3)), (Ok(()), Ok(())));
-    assert_eq!(valid.check_write(None, 2).unwrap_err().error, LabelError::NeedsUpgrade { required: 3 });
+    assert_eq!((absent.check_write(2), valid.check_write(3)), (Ok(()), Ok(())));
+    assert_eq!(valid.check_write(2).unwrap_err().error, LabelError::NeedsUpgrade { required: 3 });
 
     let [title, _, table] = section(Example::SCOPE, Example::LABELS);
     let row = "| `mesh.sharing` | `cluster`, `node` | `cluster` | 3 | Selects who shares the volume. |";
@@ -134,7 +130,7 @@ fn every_label_key_is_declared_and_written_once() {
     }
     let mut declared = std::collections::BTreeSet::from(["mesh.", "mesh.security-opt."]);
     declared.extend(SCOPES.iter().flat_map(|(_, labels)| *labels).map(|label| label.key));
-    declared.extend(INTERNAL.iter().map(|(key, _)| *key).chain(RETIRED.iter().map(|label| label.key)));
+    declared.extend(INTERNAL.iter().map(|(key, _)| *key));
     found.0.sort();
     assert_eq!(found.0, Vec::from_iter(declared), "declare each label in mesh-labels, and use its constant");
 }

@@ -62,7 +62,7 @@ const COLUMNS: &[&str] = &[
 pub async fn run(args: &LsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let nodes = client.nodes(&args.list.filters()).await?;
     let swarm = client.info().await?.swarm;
-    // An older meshd lacks this endpoint, and the discovery socket denies it. The paths are then shown as unknown.
+    // The discovery socket denies this endpoint. The paths are then shown as unknown.
     let paths: Vec<PeerPath> = client.http().get("/mesh/v1/paths").await.unwrap_or_default();
     listing(nodes, &paths, &swarm.node_id, swarm.cluster.as_ref().map(|cluster| &cluster.tls_info))
         .show(&args.list, output)

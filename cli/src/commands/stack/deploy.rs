@@ -56,16 +56,15 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
             deployment.adopt(&plan)?;
             plan
         }
-        // Deploy without the check if the daemon is too old to support it (404, 501), or if the stack's secrets and
-        // configs are too large for one request (413).
-        Err(error @ CliError::Daemon { status: 404 | 413 | 501, .. }) => {
+        // Deploy without the check if the stack's secrets and configs are too large for one request.
+        Err(error @ CliError::Daemon { status: 413, .. }) => {
             output.note(&format!("warning: cannot check the stack before deploying it: {error}"));
             StackPlan::default()
         }
         Err(error) => return Err(error),
     };
     let Deployment { name, stack, existing, pruned, images, .. } = &deployment;
-    let fills = directories::choose_fills(stack, args.stack.fill_volumes, client, output).await?;
+    let fills = directories::choose_fills(stack, args.stack.fill_volumes, output)?;
     send_images(images, client, output).await?;
     directories::create_volumes(stack, fills, client, output).await?;
     put_networks(&deployment, client, output).await?;

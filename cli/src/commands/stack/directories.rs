@@ -11,7 +11,7 @@ use mesh_api::engine::container_spec::{BindOptions, Mount};
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::ServiceSpec;
 use mesh_api::label::REUSE_ANONYMOUS_VOLUMES;
-use mesh_api::mesh::{ClusterVolumes, UpgradeStatus, VolumeRestored};
+use mesh_api::mesh::{ClusterVolumes, VolumeRestored};
 use mesh_api::percent_encode;
 use mesh_compose::{Deployed, NewVolume, Stack};
 
@@ -22,9 +22,6 @@ use crate::output::Output;
 use crate::output::byte_counter::ByteCounter;
 use crate::prompt;
 use crate::terminal::stdin_is_terminal;
-
-/// The first cluster version in which nodes can create the source of a bind mount and keep anonymous volumes.
-const LOCAL_DATA_VERSION: u16 = 3;
 
 /// The user ID, group ID and mode of a directory that Docker creates for a bind mount.
 const DEFAULT_ATTRIBUTES: (u32, u32, u32) = (0, 0, 0o755);
@@ -42,63 +39,35 @@ pub enum Fill {
 
 /// Returns the names of the volumes on all nodes, including the known volumes of unreachable nodes.
 pub async fn volume_names(client: &Client) -> Result<BTreeSet<String>, CliError> {
-    let ClusterVolumes { volumes, .. } = match client.http().get("/mesh/v1/volumes").await {
-        // An older daemon cannot list the volumes. It cannot restore an archive either, so no volume is overwritten.
-        Err(CliError::Daemon { status: 404 | 501, .. }) => ClusterVolumes::default(),
-        listed => listed?,
-    };
+    let ClusterVolumes { volumes, .. } = client.http().get("/mesh/v1/volumes").await?;
     Ok(volumes.into_iter().map(|volume| volume.name).collect())
 }
 
-/// Returns whether the cluster has version 3 or a later version.
-pub async fn is_cluster_version_3(client: &Client) -> Result<bool, CliError> {
-    match client.http().get::<UpgradeStatus>("/mesh/v1/upgrade").await {
-        Err(CliError::Daemon { status: 404 | 501, .. }) => Ok(false),
-        status => Ok(status?.cluster_version >= LOCAL_DATA_VERSION),
+/// Lets each task pass its anonymous volumes to the next one, as `docker compose` does.
+pub fn reuse_anonymous_volumes(stack: &mut Stack) {
+    for spec in &mut stack.services {
+        spec.labels.entry(REUSE_ANONYMOUS_VOLUMES.to_owned()).or_insert_with(|| "on".to_owned());
     }
 }
 
-/// Lets each task pass its anonymous volumes to the next one, as `docker compose` does, if the cluster supports that.
-pub async fn reuse_anonymous_volumes(stack: &mut Stack, client: &Client) -> Result<(), CliError> {
-    if is_cluster_version_3(client).await? {
-        for spec in &mut stack.services {
-            spec.labels.entry(REUSE_ANONYMOUS_VOLUMES.to_owned()).or_insert_with(|| "on".to_owned());
-        }
-    }
-    Ok(())
-}
-
-/// Clears `CreateMountpoint` where the cluster does not support it, and where a service already has the bind mount
-/// without it. Setting the option would restart that service, and could start it on an empty directory.
-pub async fn limit_host_path_creation(
-    stack: &mut Stack,
-    deployed: &Deployed,
-    client: &Client,
-) -> Result<(), CliError> {
+/// Clears `CreateMountpoint` where a service already has the bind mount without it. Setting the option would restart
+/// that service, and could start it on an empty directory.
+pub fn limit_host_path_creation(stack: &mut Stack, deployed: &Deployed) {
     let creates = |mount: &Mount| mount.bind_options.as_ref().is_some_and(|it| it.create_mountpoint);
-    let containers = stack.services.iter().filter_map(|spec| spec.task_template.container_spec.as_ref());
-    if !containers.flat_map(|container| &container.mounts).any(creates) {
-        return Ok(());
-    }
-    let is_supported = is_cluster_version_3(client).await?;
     for spec in &mut stack.services {
         let current = deployed.containers.get(&spec.name).map(|it| it.mounts.as_slice()).unwrap_or_default();
         let mounts = spec.task_template.container_spec.iter_mut().flat_map(|container| &mut container.mounts);
         for mount in mounts.filter(|mount| creates(mount)) {
-            let reason = if current.iter().any(|it| it.source == mount.source && !creates(it)) {
-                "the service was deployed without creating it"
-            } else if !is_supported {
-                "creating it needs cluster version 3"
-            } else {
+            if !current.iter().any(|it| it.source == mount.source && !creates(it)) {
                 continue;
-            };
+            }
+            let reason = "the service was deployed without creating it";
             let line = format!("{}: {} must exist on the nodes, because {reason}", spec.name, mount.source);
             stack.client_paths.report.push(line);
             let options = mount.bind_options.take().map(|it| BindOptions { create_mountpoint: false, ..it });
             mount.bind_options = options.filter(|options| *options != BindOptions::default());
         }
     }
-    Ok(())
 }
 
 /// Returns the volumes that replace a directory which several tasks of one service mount. On the client, those tasks
@@ -122,20 +91,17 @@ fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
 }
 
 /// Fails if some tasks would not get the files with which `volume` is about to be filled.
-async fn check_fill(stack: &Stack, volume: &NewVolume, client: &Client) -> Result<(), CliError> {
+fn check_fill(stack: &Stack, volume: &NewVolume) -> Result<(), CliError> {
     let mut users = stack.services.iter().filter(|spec| sources(spec).any(|name| name == volume.name));
     let is_global = |spec: &ServiceSpec| {
         spec.mode.as_ref().is_some_and(|it| it.global.is_some() || it.global_job.is_some())
     };
-    let reason = if !is_cluster_version_3(client).await? {
-        "that needs cluster version 3; finalize the upgrade"
-    } else if users.all(is_global) {
-        "a global service has a copy on each node; mount the directory read-only"
-    } else {
+    if !users.all(is_global) {
         return Ok(());
-    };
+    }
     Err(CliError::Failed(format!(
-        "cannot fill volume {}, because {reason}, or use `--fill-volumes no`",
+        "cannot fill volume {}, because a global service has a copy on each node; mount the directory read-only, or \
+         use `--fill-volumes no`",
         volume.name
     )))
 }
@@ -153,12 +119,7 @@ pub fn describe(volume: &NewVolume, fill: Option<Fill>) -> String {
 /// Returns for each new volume whether its directory fills it. Changes nothing.
 ///
 /// Fails if a directory has content, `fill` is `None` and the user cannot be asked.
-pub async fn choose_fills(
-    stack: &Stack,
-    fill: Option<Fill>,
-    client: &Client,
-    output: &mut Output,
-) -> Result<Vec<Fill>, CliError> {
+pub fn choose_fills(stack: &Stack, fill: Option<Fill>, output: &mut Output) -> Result<Vec<Fill>, CliError> {
     let paths = &stack.client_paths;
     let choose = |volume: &NewVolume| match fill {
         _ if !volume.has_content => Ok(Fill::No),
@@ -167,7 +128,7 @@ pub async fn choose_fills(
     };
     let choices = paths.new_volumes.iter().map(choose).collect::<Result<Vec<_>, _>>()?;
     for (volume, _) in paths.new_volumes.iter().zip(&choices).filter(|(_, fill)| **fill == Fill::Yes) {
-        check_fill(stack, volume, client).await?;
+        check_fill(stack, volume)?;
     }
     Ok(choices)
 }

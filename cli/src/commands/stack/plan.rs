@@ -111,9 +111,9 @@ impl Deployment {
         let mut stack = compose.stack(&name, &context)?;
         stack.services.iter_mut().for_each(|spec| project::record(compose.dialect, spec));
         warn(&stack.warnings, output);
-        directories::limit_host_path_creation(&mut stack, &context.deployed, client).await?;
+        directories::limit_host_path_creation(&mut stack, &context.deployed);
         if !compose.is_version_3 {
-            directories::reuse_anonymous_volumes(&mut stack, client).await?;
+            directories::reuse_anonymous_volumes(&mut stack);
         }
         let (mut existing, mut pruned) = (BTreeMap::new(), Vec::new());
         for service in services {

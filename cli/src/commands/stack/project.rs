@@ -5,7 +5,6 @@ use mesh_api::engine::service::{Service, ServiceSpec};
 use mesh_api::label::STACK_DIALECT;
 use mesh_compose::{Compose, Dialect, LoadContext};
 
-use super::directories::is_cluster_version_3;
 use super::files::{FileFlags, warn};
 use super::name::with_stack;
 use crate::client::Client;
@@ -13,7 +12,7 @@ use crate::error::CliError;
 use crate::output::Output;
 
 /// The value of [`STACK_DIALECT`] for Compose's meaning. A service without the label has Swarm's meaning, because it
-/// may come from Docker's CLI or from an earlier meshctl.
+/// may come from Docker's CLI.
 const COMPOSE: &str = "compose";
 
 /// The Compose files of a stack, read in the stack's dialect.
@@ -51,27 +50,9 @@ impl Project {
         }
         files.context.project_name = Some(name.clone());
         let services = client.services(&with_stack(Filters::default(), &name)).await?;
-        // An earlier meshctl ignored `COMPOSE_PROJECT_NAME`. The same command must not start a second, empty stack.
-        if let Some(other) =
-            preview.name().filter(|_| is_implied && services.is_empty() && !flags.compose_file.is_empty())
-            && !client.services(&with_stack(Filters::default(), other)).await?.is_empty()
-        {
-            return Err(CliError::Usage(format!(
-                "COMPOSE_PROJECT_NAME is {name}, but the files name the existing stack {other}; pass one of the names as an argument"
-            )));
-        }
-        let mut dialect =
+        let dialect =
             if chosen.is_some() { chosen } else { recorded(&services, &preview.service_names(&name))? };
-        if dialect.unwrap_or(preview.dialect) == Dialect::Compose && !is_cluster_version_3(client).await? {
-            let problem = "the dialect `compose` needs cluster version 3";
-            if chosen.is_some() {
-                return Err(CliError::Failed(format!(
-                    "{problem}; finalize the upgrade, or use `--dialect swarm`"
-                )));
-            }
-            output.note(&format!("warning: {problem}, so stack {name} gets the dialect `swarm`"));
-            dialect = Some(Dialect::Swarm);
-        } else if chosen.is_none() && dialect.is_some_and(|it| it != preview.dialect) {
+        if chosen.is_none() && dialect.is_some_and(|it| it != preview.dialect) {
             let (kept, other) =
                 if preview.dialect == Dialect::Swarm { (COMPOSE, "swarm") } else { ("swarm", COMPOSE) };
             output.note(&format!(

@@ -11,7 +11,7 @@ pub fn show(store: &Store) -> EncryptionStatus {
     let members = || store.nodes().filter(|node| node.status.state != NodeState::Disconnected);
     let reason = members().find_map(|node| Reason::of(node.status.addr, node.status.data_path_addr));
     let (down, live): (Vec<_>, Vec<_>) = members()
-        .filter(|node| !node.description.engine_labels.parsed().has_completed(stage))
+        .filter(|node| !node.description.engine.has_completed(stage))
         .partition(|node| node.status.state == NodeState::Down);
     let mut waiting: Vec<_> = live.into_iter().filter_map(|node| obstacle(store, node)).collect();
     if stage != Stage::Off && !store.wants_encryption() {
@@ -30,11 +30,11 @@ pub fn show(store: &Store) -> EncryptionStatus {
 /// because they are down or have not applied the stage.
 fn obstacle(store: &Store, node: &Node) -> Option<String> {
     let (name, stage) = (&node.description.hostname, store.encryption());
-    let has_applied = |node: &Node| node.description.engine_labels.parsed().encryption_stage == Some(stage);
+    let has_applied = |node: &Node| node.description.engine.encryption_stage == Some(stage);
     if !has_applied(node) {
         return Some(format!("{name} has not applied the stage \"{}\"", stage.name()));
     }
-    let peers = node.description.engine_labels.parsed().unreachable_peers.iter().filter_map(|number| {
+    let peers = node.description.engine.unreachable_peers.iter().filter_map(|number| {
         let peer = store
             .nodes()
             .find(|peer| peer.status.number() == *number && !peer.status.state.is_down_or_left())?;
@@ -75,7 +75,7 @@ mod tests {
                 unreachable_peers,
                 ..EngineInfo::default()
             };
-            cluster.describe(NodeId::from_bits(node), |it| it.engine_labels = info.to_labels());
+            cluster.describe(NodeId::from_bits(node), |it| *it.engine = info);
             cluster.run_for(Duration::from_secs(2));
             assert_eq!(show(&cluster.store).waiting, [expected]);
         }

@@ -107,7 +107,7 @@ fn show_description(node: &Node, roots: &TrustRoots) -> NodeDescription {
         },
         engine: EngineDescription {
             engine_version: reported.engine_version.clone(),
-            labels: reported.engine_labels.to_map(),
+            labels: reported.engine.labels(),
             plugins: vec![Plugin { kind: "Network".to_owned(), name: "overlay".to_owned() }],
         },
         tls_info: Some(roots.node_tls_info(node.issuer)),

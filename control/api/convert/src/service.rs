@@ -48,10 +48,8 @@ pub fn spec(wire: &WireSpec, store: &Store) -> Result<ServiceSpec, ConvertError>
         // them.
         registry_login: SecretString::default(),
         // Record whether the client used the deprecated `Networks` field, so that responses also fill in that field.
-        // This flag requires cluster version 2.
         legacy_networks: wire.task_template.networks.as_ref().is_none_or(Vec::is_empty)
-            && !attachments(wire).is_empty()
-            && store.cluster_version() >= 2,
+            && !attachments(wire).is_empty(),
         network_options: attachments(wire)
             .iter()
             .filter(|wanted| !wanted.driver_opts.is_empty())

@@ -113,7 +113,7 @@ fn error_text(task: &Task, store: &Store) -> String {
 /// Describes the address that a serving task still needs for its service's first published port or route. The leader
 /// assigns that address after the update has been committed, and only if the network has a free one.
 pub fn missing_address(task: &Task, store: &Store) -> Option<&'static str> {
-    if !task.accepts_connections() || !store.tracks_releases() {
+    if !task.accepts_connections() {
         None
     } else if store.misses_ingress(task) {
         Some("the published ports wait for an address in the ingress network")

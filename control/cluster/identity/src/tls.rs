@@ -64,7 +64,7 @@ impl std::fmt::Debug for NodeIdentity {
 }
 
 impl NodeIdentity {
-    /// Start of the line that holds the overlay keys. PEM parsers, and therefore older releases, ignore the line.
+    /// Start of the line that holds the overlay keys. PEM parsers ignore the line.
     const OVERLAY_KEYS: &str = "# overlay-keys ";
 
     /// Combines a PEM certificate and a PEM private key. Fails if either is invalid or they do not match.

@@ -76,7 +76,6 @@ impl CanaryAnalyzer {
                 let own = round
                     .iter()
                     .map(|(node, reports)| (*node, reports.iter().filter(is_own).cloned().collect()));
-                analyzer.can_withdraw = store.tracks_releases();
                 let monitor = service.spec.update.monitor;
                 self.record(service.id, analyzer.add_round(own, analysis.ready_at, monitor, now())).await;
             }

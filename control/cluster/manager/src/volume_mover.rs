@@ -342,8 +342,8 @@ impl VolumeMover {
         Ok(())
     }
 
-    /// Periodically deletes unused volume sets whose volumes no longer exist. Polling is necessary because nodes
-    /// report their volumes only from cluster version 3.
+    /// Periodically deletes unused volume sets whose volumes no longer exist. Queries the nodes, because a stored
+    /// report can be truncated or out of date.
     async fn forget_deleted_volumes(&self) {
         loop {
             sleep(CLEANUP_INTERVAL).await;

@@ -27,7 +27,8 @@ pub(crate) use body::{Backend, Body};
 #[cfg(test)]
 pub(crate) use copy_on_write::CopyOnWrite;
 pub use encryption::{DataKey, Encryption, KeyRing};
-pub use header::Format;
+#[cfg(test)]
+pub(crate) use header::HEADER_BYTES;
 #[cfg(any(test, feature = "testing"))]
 pub use memory::{MemoryDisk, SyncFault};
 pub use redb_disk::RedbDisk;

@@ -90,13 +90,15 @@ mod tests {
     #[test]
     fn proposal_round_trips() {
         let transaction = Transaction { at: Timestamp(7), writes: Vec::new() };
-        let entry = encode(ProposalId(9), &transaction, 1).expect("encoding should succeed");
+        let entry =
+            encode(ProposalId(9), &transaction, ClusterVersion::MAX).expect("encoding should succeed");
         assert_eq!(decode(&entry), Ok((ProposalId(9), transaction)));
     }
 
     #[test]
     fn decode_rejects_unknown_version_and_truncated_entry() {
-        let entry = encode(ProposalId(9), &Transaction::default(), 1).expect("encoding should succeed");
+        let entry = encode(ProposalId(9), &Transaction::default(), ClusterVersion::MAX)
+            .expect("encoding should succeed");
         let newer = [&[2], &entry[1..]].concat();
         assert_eq!(decode(&newer), Err(ProposalDecodeError::UnknownVersion { found: 2 }));
         assert_eq!(decode(&[]), Err(ProposalDecodeError::TooShort { bytes: 0 }));

@@ -45,7 +45,7 @@ pub const IMAGE_SOURCE: &str = "mesh-image-source";
 
 /// Response header of `Images.Fetch` that holds the digest of the image's lowest layer that the caller lacks. The
 /// source node reports the digest, and the manager does not verify it. The header is absent if the source reports no
-/// missing layer, and in release 0.2.0.
+/// missing layer.
 pub const IMAGE_MISSING_LAYER: &str = "mesh-image-missing-layer";
 
 /// Maximum number of images that a node fetches from other nodes concurrently.

@@ -13,7 +13,7 @@ use crate::value::{Value, ValueError};
 crate::labels!(ClusterValues for Cluster including gateway: crate::GatewayValues {
     /// Selects the ACME server. `--acme-directory` sets this label.
     ACME_DIRECTORY = "mesh.acme.directory" => acme_directory: Option<String> {
-        since: 3,
+        since: 4,
         parse: acme::directory => "An `https://` URL, `staging`, or empty",
         default: acme::non_empty(acme::LETS_ENCRYPT) => "Let's Encrypt",
         if_invalid: None => "no ACME",
@@ -21,7 +21,7 @@ crate::labels!(ClusterValues for Cluster including gateway: crate::GatewayValues
 
     /// Names the secret with the DNS credentials for wildcard certificates. `--acme-dns-secret` sets this label.
     ACME_DNS_SECRET = "mesh.acme.dns-secret" => acme_dns_secret: Option<String> {
-        since: 3,
+        since: 4,
         parse: |value| Ok(acme::non_empty(value.text)) => "The name of a secret, or empty",
         default: None => "No secret",
         if_invalid: None => "the default",
@@ -30,7 +30,7 @@ crate::labels!(ClusterValues for Cluster including gateway: crate::GatewayValues
     /// Turns on ACME for HTTPS routes, and accepts the CA's terms of service. `--acme-email` sets this label. An update
     /// that omits an ACME label keeps it, and an empty value selects its default.
     ACME_EMAIL = "mesh.acme.email" => acme_email: Option<String> {
-        since: 3,
+        since: 4,
         parse: acme::email => "An email address, or empty",
         default: None => "No ACME",
         if_invalid: None => "the default",
@@ -38,7 +38,7 @@ crate::labels!(ClusterValues for Cluster including gateway: crate::GatewayValues
 
     /// Holds the only root certificates that may verify the ACME server. `--acme-root` sets this label.
     ACME_ROOT = "mesh.acme.root" => acme_root: Option<String> {
-        since: 3,
+        since: 4,
         parse: acme::root => "PEM certificates, or empty",
         default: None => "The system's roots",
         if_invalid: None => "the default",
@@ -47,7 +47,7 @@ crate::labels!(ClusterValues for Cluster including gateway: crate::GatewayValues
     /// Stops tasks from reaching the cloud metadata address, 169.254.169.254. It does not apply to tasks on the host
     /// network. `--block-metadata` sets this label.
     BLOCK_METADATA = "mesh.block-metadata" => block_metadata: bool {
-        since: 1,
+        since: 4,
         parse: Value::switch => "`on`, `off`",
         default: false => "`off`",
         if_invalid: true => "`on`",
@@ -56,7 +56,7 @@ crate::labels!(ClusterValues for Cluster including gateway: crate::GatewayValues
     /// Selects what happens to connections from other services to a service without `mesh.allow`. `swarm update
     /// --policy` sets this label.
     DEFAULT_POLICY = "mesh.default-policy" => default_policy: Mode {
-        since: 2,
+        since: 4,
         parse: |value| value.choice(&[Mode::Allow, Mode::Audit, Mode::Deny].map(|mode| (mode.name(), mode)))
             => "`allow`, `audit`, `deny`",
         default: Mode::Allow => "`allow`",
@@ -65,7 +65,7 @@ crate::labels!(ClusterValues for Cluster including gateway: crate::GatewayValues
 
     /// Encrypts all task traffic between nodes. `--encryption` sets this label, and an update that omits it keeps it.
     ENCRYPTION = "mesh.encryption" => encryption: bool {
-        since: 3,
+        since: 4,
         parse: Value::switch => "`on`, `off`",
         default: false => "`off`, but `swarm init` sets `on` for a public address or an IPv6 data path",
         if_invalid: true => "`on`",
@@ -74,7 +74,7 @@ crate::labels!(ClusterValues for Cluster including gateway: crate::GatewayValues
     /// Selects whether replies from published ports return through the node that received the request, or go directly
     /// to the client. `--ingress-reply` sets this label.
     INGRESS_REPLY = "mesh.ingress-reply" => ingress_reply: IngressReply {
-        since: 1,
+        since: 4,
         parse: |value| value.choice(&[("through", IngressReply::Through), ("direct", IngressReply::Direct)])
             => "`through`, `direct`",
         default: IngressReply::Through => "`through`",
@@ -83,7 +83,7 @@ crate::labels!(ClusterValues for Cluster including gateway: crate::GatewayValues
 
     /// Sets how long a node may be unresponsive before its tasks are replaced. `--replace-after` sets this label.
     REPLACE_AFTER = "mesh.replace-after" => replace_after: Duration {
-        since: 1,
+        since: 4,
         parse: |value| duration(value.text) => "A duration from the heartbeat timeout to `24h`",
         default: Duration::from_secs(10) => "`10s`",
         if_invalid: Duration::from_secs(10) => "`10s`",
@@ -94,7 +94,7 @@ crate::labels!(NodeValues for Node {
     /// Sets the relative share of new connections that each of the node's tasks receives. For a service with
     /// `mesh.lb=least`, connection counts take precedence over weights.
     WEIGHT = "mesh.weight" => weight: u16 {
-        since: 1,
+        since: 4,
         parse: weight => "`1` to `1000`",
         default: DEFAULT_WEIGHT => "`100`",
         if_invalid: DEFAULT_WEIGHT => "`100`",
@@ -102,7 +102,7 @@ crate::labels!(NodeValues for Node {
 
     /// Names the node's site. Replicas spread across zones, and new connections prefer tasks in the caller's zone.
     ZONE = "mesh.zone" => zone: Option<String> {
-        since: 3,
+        since: 4,
         parse: |value| value.parse_as("zone", "a name, such as eu-1", |it| is_name(it).then(|| Some(it.to_owned())))
             => "A name, such as `eu-1`",
         default: None => "No zone",
@@ -116,7 +116,7 @@ crate::labels!(VolumeValues for Volume {
     /// Selects whether a volume's name means one set of files in the whole cluster, or an independent copy on each
     /// node as in Swarm.
     VOLUME_SCOPE = "mesh.scope" => scope: Option<VolumeScope> {
-        since: 3,
+        since: 4,
         parse: volume_scope => "`cluster`, `node`",
         default: None => "`node` if only global services or one service with several replicas mount it, else `cluster`",
         if_invalid: None => "the default",

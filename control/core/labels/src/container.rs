@@ -13,7 +13,7 @@ use crate::value::{Value, ValueError};
 crate::labels!(ContainerValues for Container {
     /// Runs the task as a privileged container, like `--privileged`.
     PRIVILEGED = "mesh.privileged" => privileged: bool {
-        since: 1,
+        since: 4,
         parse: boolean => "`on`, `off`",
         default: false => "`off`",
         if_invalid: false => "`off`",
@@ -22,7 +22,7 @@ crate::labels!(ContainerValues for Container {
     /// Adds devices of the node to the container, like `--device`. The permissions are a subset of `rwm`, and default
     /// to all three.
     DEVICES = "mesh.devices" => devices: Vec<Device> {
-        since: 1,
+        since: 4,
         parse: |value| Ok(value.text.split(',').filter_map(device).collect())
             => "A comma-separated list of `HOST_PATH[:CONTAINER_PATH][:PERMISSIONS]`",
         default: Vec::new() => "No devices",
@@ -31,7 +31,7 @@ crate::labels!(ContainerValues for Container {
 
     /// Sets the size of `/dev/shm`, like `--shm-size`.
     SHM_SIZE = "mesh.shm-size" => shm_size_bytes: Option<u64> {
-        since: 1,
+        since: 4,
         parse: size => "A number of bytes, optionally followed by `k`, `m` or `g`",
         default: None => "64 MiB",
         if_invalid: None => "the default",
@@ -40,7 +40,7 @@ crate::labels!(ContainerValues for Container {
     /// Prevents processes from gaining privileges, for example through setuid programs, like `--security-opt
     /// no-new-privileges`.
     NO_NEW_PRIVILEGES = "mesh.security-opt.no-new-privileges" => no_new_privileges: bool {
-        since: 1,
+        since: 4,
         parse: boolean => "`on`, `off`",
         default: false => "`off`",
         if_invalid: true => "`on`",
@@ -48,7 +48,7 @@ crate::labels!(ContainerValues for Container {
 
     /// Selects the seccomp profile, like `--security-opt seccomp`.
     SECCOMP = "mesh.security-opt.seccomp" => seccomp: Seccomp {
-        since: 1,
+        since: 4,
         parse: seccomp => "`builtin`, `unconfined`, or a profile in JSON",
         default: Seccomp::Default => "`builtin`",
         if_invalid: Seccomp::Default => "`builtin`",
@@ -56,7 +56,7 @@ crate::labels!(ContainerValues for Container {
 
     /// Selects the AppArmor profile, like `--security-opt apparmor`.
     APPARMOR = "mesh.security-opt.apparmor" => apparmor_profile: Option<String> {
-        since: 1,
+        since: 4,
         parse: |value| Ok(Some(value.text.to_owned()))
             => "`unconfined`, or the name of a profile that is loaded on the node",
         default: None => "The runtime's default",
@@ -66,7 +66,7 @@ crate::labels!(ContainerValues for Container {
     /// Turns off SELinux labelling, like `--security-opt label=disable`. It affects only the Docker runtime, because
     /// the native runtime applies no SELinux labels.
     SELINUX = "mesh.security-opt.label" => selinux_disabled: bool {
-        since: 1,
+        since: 4,
         parse: |value| (value.text == "disable").then_some(true).ok_or(ValueError::Selinux) => "`disable`",
         default: false => "The Docker Engine's setting",
         if_invalid: false => "the default",
@@ -74,7 +74,7 @@ crate::labels!(ContainerValues for Container {
 
     /// Configures an HTTP health check, like `--health-http`. It cannot be combined with a health check command.
     HEALTH_HTTP = "mesh.health-http" => health_http: Option<(NonZeroU16, String)> {
-        since: 1,
+        since: 4,
         parse: |value| port_and_path(value).map(Some) => "`PORT` or `PORT/PATH`",
         default: None => "No HTTP check",
         if_invalid: None => "the default",
@@ -83,7 +83,7 @@ crate::labels!(ContainerValues for Container {
     /// Extends the start period of the health check to at least this time. Until its first check passes, the task
     /// receives connections if its service has no healthy task.
     START_GRACE = "mesh.start-grace" => start_grace: Option<Duration> {
-        since: 3,
+        since: 4,
         parse: |value| duration(value.text).map(Some) => "A duration, such as `10m`",
         default: None => "A task receives no connections until it is healthy",
         if_invalid: None => "the default",
@@ -91,7 +91,7 @@ crate::labels!(ContainerValues for Container {
 
     /// Maps names to the task's own address in its `/etc/hosts`. A network alias gets the address in that network.
     OWN_NAMES = "mesh.own-names" => own_names: Vec<String> {
-        since: 3,
+        since: 4,
         parse: host_names => "A comma-separated list of host names, which may be empty",
         default: Vec::new() => "No names",
         if_invalid: Vec::new() => "the default",
@@ -100,7 +100,7 @@ crate::labels!(ContainerValues for Container {
     /// Applies the restart condition only when the task's program exits by itself. A task that mesh or a reboot has
     /// stopped is replaced, and exit status 0 fails a stop-first update only if the old task was still running.
     UNTIL_EXIT = "mesh.until-exit" => until_exit: bool {
-        since: 3,
+        since: 4,
         parse: Value::switch => "`on`, `off`",
         default: false => "`off`",
         if_invalid: false => "`off`",

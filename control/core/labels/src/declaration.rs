@@ -186,8 +186,6 @@ pub enum LabelError {
     /// The key has the reserved prefix, but users cannot set it in this scope.
     #[error("the key is not a known {} label", .0.name())]
     Unknown(Scope),
-    #[error("{feature} has been removed, so the label has no effect; remove the label")]
-    Retired { feature: &'static str },
     #[error("the label requires cluster version {required}")]
     NeedsUpgrade { required: u16 },
 }

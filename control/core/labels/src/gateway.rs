@@ -8,7 +8,7 @@ use crate::value::{Value, ValueError};
 crate::labels!(GatewayValues for Cluster {
     /// Sets the gateway's port for HTTP. `--gateway-http-port` sets this label.
     GATEWAY_HTTP_PORT = "mesh.gateway.http-port" => http_port: u16 {
-        since: 3,
+        since: 4,
         parse: port => "A TCP port",
         default: 80 => "`80`",
         if_invalid: 80 => "`80`",
@@ -16,7 +16,7 @@ crate::labels!(GatewayValues for Cluster {
 
     /// Sets the gateway's port for HTTPS. `--gateway-https-port` sets this label.
     GATEWAY_HTTPS_PORT = "mesh.gateway.https-port" => https_port: u16 {
-        since: 3,
+        since: 4,
         parse: port => "A TCP port",
         default: 443 => "`443`",
         if_invalid: 443 => "`443`",
@@ -24,7 +24,7 @@ crate::labels!(GatewayValues for Cluster {
 
     /// Selects the nodes that run the gateway and receive private keys. `--gateway-constraint` sets this label.
     GATEWAY_CONSTRAINT = "mesh.gateway.constraint" => constraint: Option<String> {
-        since: 3,
+        since: 4,
         parse: |value| Ok((value.text != "none").then(|| value.text.to_owned()))
             => "`none`, or a placement constraint on `node.labels.KEY`, `node.role` or `node.id`",
         default: None => "`none`",
@@ -34,7 +34,7 @@ crate::labels!(GatewayValues for Cluster {
     /// Lists the proxies in front of the gateway that may report a client's address. `--gateway-trusted-proxies` sets
     /// this label.
     GATEWAY_TRUSTED_PROXIES = "mesh.gateway.trusted-proxies" => trusted_proxies: Vec<IpNet> {
-        since: 3,
+        since: 4,
         parse: |value| if value.text == "none" { Ok(Vec::new()) } else { route::subnets(value) }
             => "`none`, or up to 100 comma-separated addresses and subnets",
         default: Vec::new() => "`none`",
@@ -43,7 +43,7 @@ crate::labels!(GatewayValues for Cluster {
 
     /// Expects a PROXY protocol header from the trusted proxies. `--gateway-proxy-protocol` sets this label.
     GATEWAY_PROXY_PROTOCOL = "mesh.gateway.proxy-protocol" => proxy_protocol: bool {
-        since: 3,
+        since: 4,
         parse: Value::switch => "`on`, `off`",
         default: false => "`off`",
         if_invalid: true => "`on`",

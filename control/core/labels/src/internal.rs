@@ -1,6 +1,4 @@
-//! The labels that users cannot set: meshd's own markers, and the labels of removed features.
-
-use crate::declaration::Scope;
+//! The labels that meshd sets for its own use. Users cannot set them.
 
 macro_rules! internal {
     ($($(#[doc = $doc:literal])+ $constant:ident = $key:literal;)*) => {
@@ -51,14 +49,3 @@ internal! {
 pub(crate) fn is_internal(key: &str) -> bool {
     INTERNAL.iter().any(|(known, _)| key == *known || (known.ends_with('.') && key.starts_with(known)))
 }
-
-/// The label of a removed feature. An object that has the label may keep it, but no object can gain it.
-#[derive(Debug, Clone, Copy)]
-pub struct Retired {
-    pub key: &'static str,
-    pub scope: Scope,
-    pub feature: &'static str,
-}
-
-pub const RETIRED: &[Retired] =
-    &[Retired { key: "mesh.socket-lb", scope: Scope::Service, feature: "sockmap redirect" }];

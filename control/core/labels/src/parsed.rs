@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::cluster::{ClusterValues, ContentValues, NetworkValues, NodeValues, VolumeValues};
 use crate::container::ContainerValues;
 use crate::declaration::{Declaration, Declared, FromLabels, LabelError, PREFIX, Problem, Scope};
-use crate::internal::{RETIRED, is_internal};
+use crate::internal::is_internal;
 use crate::service::ServiceValues;
 use crate::value::Labels;
 
@@ -78,43 +78,32 @@ impl<T: FromLabels> Parsed<T> {
 }
 
 impl<T: Declared> Parsed<T> {
-    /// Returns the labels that are unknown or retired, or have an invalid value.
+    /// Returns the labels that are unknown or have an invalid value.
     pub fn problems(&self) -> impl Iterator<Item = Problem> {
         self.undeclared().filter(|problem| !is_internal(&problem.key)).chain(self.0.invalid.iter().cloned())
     }
 
     /// Checks labels that come from a client. Fails if a label is unknown or internal, or has an invalid value.
     pub fn check_request(&self) -> Result<(), Problem> {
-        let unknown = self.undeclared().find(|problem| matches!(problem.error, LabelError::Unknown(_)));
-        unknown.or_else(|| self.0.invalid.first().cloned()).map_or(Ok(()), Err)
+        self.undeclared().next().or_else(|| self.0.invalid.first().cloned()).map_or(Ok(()), Err)
     }
 
-    /// Checks labels that are about to replace the `stored` labels of an object. Fails if there are
-    /// [problems](Self::problems), or if a label needs a later version than `cluster_version`.
-    ///
-    /// An object may keep a retired label, because clients send the whole spec back with every update.
-    pub fn check_write(&self, stored: Option<&Self>, cluster_version: u16) -> Result<(), Problem> {
-        let is_kept = |Problem { key, error }: &Problem| {
-            matches!(error, LabelError::Retired { .. })
-                && stored.is_some_and(|old| old.get(key) == self.get(key))
-        };
+    /// Checks labels that are about to be stored. Fails if there are [problems](Self::problems), or if a label needs a
+    /// later version than `cluster_version`.
+    pub fn check_write(&self, cluster_version: u16) -> Result<(), Problem> {
         let too_new =
             T::LABELS.iter().filter(|label| label.since > cluster_version && self.contains_key(label.key));
         let too_new = too_new.map(|label| Problem {
             key: label.key.to_owned(),
             error: LabelError::NeedsUpgrade { required: label.since },
         });
-        too_new.chain(self.problems()).find(|problem| !is_kept(problem)).map_or(Ok(()), Err)
+        too_new.chain(self.problems()).next().map_or(Ok(()), Err)
     }
 
     fn undeclared(&self) -> impl Iterator<Item = Problem> {
-        self.keys().filter(|key| key.starts_with(PREFIX) && T::declaration(key).is_none()).map(|key| {
-            let error = match RETIRED.iter().find(|label| label.scope == T::SCOPE && label.key == key) {
-                Some(label) => LabelError::Retired { feature: label.feature },
-                None => LabelError::Unknown(T::SCOPE),
-            };
-            Problem { key: key.clone(), error }
-        })
+        self.keys()
+            .filter(|key| key.starts_with(PREFIX) && T::declaration(key).is_none())
+            .map(|key| Problem { key: key.clone(), error: LabelError::Unknown(T::SCOPE) })
     }
 }
 
@@ -234,7 +223,7 @@ mod tests {
     #[test]
     fn internal_label_can_be_stored_but_not_requested() {
         let labels = Parsed::<ServiceValues>::from([(crate::ATTACHMENT.to_owned(), "web".to_owned())]);
-        assert_eq!(labels.check_write(None, 1), Ok(()));
+        assert_eq!(labels.check_write(1), Ok(()));
         assert_eq!(labels.check_request().unwrap_err().error, LabelError::Unknown(Scope::Service));
     }
 }

@@ -19,7 +19,7 @@ use crate::value::{Labels, ValueError};
 crate::labels!(RouteValues for Service including options: RouteOptions {
     /// Serves the service over HTTPS, and redirects HTTP to it. `-p HOST[/PATH]:PORT/https` sets this label.
     HTTPS = "mesh.https" => https: Vec<RouteEntry> {
-        since: 3,
+        since: 4,
         parse: syntax::entries => "Up to 100 comma-separated entries `HOST[/PATH]:PORT`. A host may start with `*.`",
         default: Vec::new() => "No route",
         if_invalid: Vec::new() => "disabled routes",
@@ -27,7 +27,7 @@ crate::labels!(RouteValues for Service including options: RouteOptions {
 
     /// Serves the service over plain HTTP. `-p HOST[/PATH]:PORT/http` sets this label.
     HTTP = "mesh.http" => http: Vec<RouteEntry> {
-        since: 3,
+        since: 4,
         parse: syntax::entries => "As for `mesh.https`",
         default: Vec::new() => "No route",
         if_invalid: Vec::new() => "disabled routes",
@@ -35,7 +35,7 @@ crate::labels!(RouteValues for Service including options: RouteOptions {
 
     /// Sends the service the HTTP requests and the undecrypted TLS connections for hosts without a route.
     FALLBACK = "mesh.fallback" => fallback: Option<Fallback> {
-        since: 3,
+        since: 4,
         parse: |value| syntax::fallback(value).map(Some)
             => "A comma-separated list of `http:PORT`, `https:PORT` and `proxy-protocol`",
         default: None => "No fallback",

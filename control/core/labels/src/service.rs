@@ -20,7 +20,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Selects the load-balancing algorithm: round robin, a consistent hash of the flow, or the task with fewer
     /// connections out of two candidates. A proxy uses `rr` and `least` for requests, and otherwise prefers fast tasks.
     METHOD = "mesh.lb" => method: Option<Method> {
-        since: 1,
+        since: 4,
         parse: |value| value.choice(&METHODS).map(Some) => "`rr`, `maglev`, `least`",
         default: None
             => "Round robin. Published ports hash UDP, and also TCP above about 100 new client flows per second",
@@ -29,7 +29,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
 
     /// Sends all connections from one client IP address to the same task.
     AFFINITY = "mesh.affinity" => affinity: bool {
-        since: 1,
+        since: 4,
         parse: |value| value.choice(&[("client-ip", true), ("none", false)]) => "`client-ip`, `none`",
         default: false => "`none`",
         if_invalid: false => "`none`",
@@ -38,7 +38,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Selects the tasks that a node uses while one of them is healthy: its own, those in its zone, or any. It has no
     /// effect during a canary update.
     PREFER = "mesh.prefer" => locality: Locality {
-        since: 1,
+        since: 4,
         parse: |value| value.choice(&[("local", Locality::Node), ("zone", Locality::Zone), ("none", Locality::Any)])
             => "`local`, `zone`, `none`",
         default: Locality::Zone => "`zone`",
@@ -48,7 +48,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Balances each request that other tasks send to these ports of the service's virtual IP. `--protocol` sets this
     /// label.
     PROTOCOL = "mesh.protocol" => protocols: BTreeMap<u16, AppProtocol> {
-        since: 3,
+        since: 4,
         parse: requests::protocols => "Up to 16 comma-separated entries `PORT/http` or `PORT/grpc`",
         default: BTreeMap::new() => "Connections are balanced",
         if_invalid: BTreeMap::new() => "the default",
@@ -57,7 +57,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Lets a proxy repeat failed requests even if a task may have processed them. It requires `mesh.protocol` or a
     /// route. `--retry` sets this label.
     RETRY = "mesh.retry" => retried_paths: Vec<Prefix> {
-        since: 3,
+        since: 4,
         parse: requests::retried_paths
             => "`true`, `false`, or up to 64 comma-separated paths such as `/search,/shop.Prices,/shop.Cart/Get`",
         default: Vec::new() => "`false`",
@@ -67,7 +67,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Limits the time from the end of a request to the start of its response, including retries. It requires
     /// `mesh.protocol` or a route. `--request-timeout` sets this label.
     TIMEOUT = "mesh.timeout" => request_timeout: Option<Duration> {
-        since: 3,
+        since: 4,
         parse: time_limit => "A duration, such as `5s`, or `0` for no limit",
         default: None => "`0`",
         if_invalid: None => "`0`",
@@ -75,7 +75,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
 
     /// Limits how long a stopping task's connections get to finish before the task receives its stop signal.
     DRAIN = "mesh.drain" => drain: Option<Duration> {
-        since: 1,
+        since: 4,
         parse: |value| duration(value.text).map(Some) => "A duration, such as `30s`",
         default: None => "The stop grace period, or `1s` for the last task of a service with at most one replica",
         if_invalid: None => "the default",
@@ -83,7 +83,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
 
     /// Redirects new TCP connections for the address of a stopping or ended task to the service's other tasks.
     KEEP_ADDRESS = "mesh.keep-address" => keep_address: Option<bool> {
-        since: 1,
+        since: 4,
         parse: |value| value.switch().map(Some) => "`on`, `off`",
         default: None
             => "`on`, except for `dnsrr` services, global services, and services with several replicas and a volume",
@@ -93,24 +93,24 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Allows a replacement task to start on a node that does not have the previous task's local volumes. The task then
     /// starts without its data.
     MOVE_WITHOUT_DATA = "mesh.move-without-data" => move_without_data: bool {
-        since: 1,
+        since: 4,
         parse: Value::switch => "`on`, `off`",
         default: false => "`off`",
         if_invalid: false => "`off`",
     }
 
     /// Keeps each replica on the node where it has mounted a writable directory of a local disk.
-    PIN_DIRECTORIES = "mesh.pin-directories" => pin_directories: Option<bool> {
-        since: 3,
-        parse: |value| value.switch().map(Some) => "`on`, `off`",
-        default: None => "`on`, except for services that were created before cluster version 3",
-        if_invalid: Some(true) => "`on`",
+    PIN_DIRECTORIES = "mesh.pin-directories" => pin_directories: bool {
+        since: 4,
+        parse: Value::switch => "`on`, `off`",
+        default: true => "`on`",
+        if_invalid: true => "`on`",
     }
 
     /// Records the meaning that `meshctl stack deploy` gives the Compose files of the service's stack. Change it with
     /// that command's flag `--dialect`.
     STACK_DIALECT = "mesh.stack-dialect" => is_compose_stack: bool {
-        since: 3,
+        since: 4,
         parse: |value| value.choice(&[("compose", true), ("swarm", false)]) => "`compose`, `swarm`",
         default: false => "`swarm`",
         if_invalid: false => "`swarm`",
@@ -119,7 +119,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Passes a task's anonymous volumes to the task that replaces it on the same node. A Compose file that does not
     /// declare version 3 sets this label.
     REUSE_ANONYMOUS_VOLUMES = "mesh.reuse-anonymous-volumes" => reuse_anonymous_volumes: bool {
-        since: 3,
+        since: 4,
         parse: Value::switch => "`on`, `off`",
         default: false => "`off`",
         if_invalid: false => "`off`",
@@ -128,7 +128,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Makes DNS return tasks before they are healthy. Clustered databases need this when their members must find each
     /// other to become healthy.
     PUBLISH_NOT_READY = "mesh.publish-not-ready" => publish_not_ready: bool {
-        since: 1,
+        since: 4,
         parse: Value::switch => "`on`, `off`",
         default: false => "`off`",
         if_invalid: false => "`off`",
@@ -137,7 +137,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Suspends an update once the new version has this share of tasks and new connections. `--update-canary` sets this
     /// label.
     UPDATE_CANARY = "mesh.update-canary" => canary_percent: Option<u8> {
-        since: 1,
+        since: 4,
         parse: |value| percentage(value).map(Some) => "`1%` to `99%`",
         default: None => "No canary",
         if_invalid: Some(1) => "`1%`",
@@ -146,7 +146,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Lets the leader finish or roll back a canary update, depending on the new version's request error rate. It
     /// requires `mesh.update-canary`. `--update-canary-auto` sets this label.
     UPDATE_CANARY_AUTO = "mesh.update-canary-auto" => automatic_canary: bool {
-        since: 2,
+        since: 4,
         parse: Value::switch => "`on`, `off`",
         default: false => "`off`",
         if_invalid: false => "`off`",
@@ -155,7 +155,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Delays the service's start and its updates until other services are ready. `depends_on` in a Compose file sets
     /// this label.
     DEPENDS_ON = "mesh.depends-on" => depends_on: Vec<Dependency> {
-        since: 2,
+        since: 4,
         parse: |value| value.list(dependency)
             => "A comma-separated list of `SERVICE:started`, `SERVICE:healthy` or `SERVICE:completed`",
         default: Vec::new() => "No dependencies",
@@ -164,7 +164,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
 
     /// Runs a job at the given times, instead of when it is created or updated. `--schedule` sets this label.
     SCHEDULE = "mesh.schedule" => schedule: Option<Schedule> {
-        since: 3,
+        since: 4,
         parse: |value| Schedule::parse(value).map(Some) => "A cron expression, such as `0 3 * * *`, or `manual`",
         default: None => "No schedule",
         if_invalid: Some(Schedule::Manual) => "`manual`",
@@ -172,7 +172,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
 
     /// Selects the time zone of `mesh.schedule`. `--schedule-timezone` sets this label.
     SCHEDULE_TIMEZONE = "mesh.schedule-timezone" => time_zone: Option<TimeZone> {
-        since: 3,
+        since: 4,
         parse: |value| time_zone(value).map(Some) => "An IANA name, such as `Europe/Berlin`",
         default: Some(TimeZone::UTC) => "`UTC`",
         if_invalid: None => "no further runs",
@@ -180,7 +180,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
 
     /// Stops a run of a scheduled job after this time, and counts it as failed. `--schedule-timeout` sets this label.
     SCHEDULE_TIMEOUT = "mesh.schedule-timeout" => run_timeout: Option<Duration> {
-        since: 3,
+        since: 4,
         parse: time_limit => "A duration, such as `1h`, or `0` for no limit",
         default: None => "`0`",
         if_invalid: None => "`0`",
@@ -189,7 +189,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Selects what happens to a run that is due before the previous run has ended. `--schedule-overlap` sets this
     /// label.
     SCHEDULE_OVERLAP = "mesh.schedule-overlap" => overlap: Overlap {
-        since: 3,
+        since: 4,
         parse: |value| value.choice(&[("wait", Overlap::Wait), ("skip", Overlap::Skip), ("replace", Overlap::Replace)])
             => "`wait`, `skip`, `replace`",
         default: Overlap::Wait => "`wait`",
@@ -199,7 +199,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Selects whether one late run makes up for the runs that could not start within a minute of their time.
     /// `--schedule-missed` sets this label.
     SCHEDULE_MISSED = "mesh.schedule-missed" => skips_missed: bool {
-        since: 3,
+        since: 4,
         parse: |value| value.choice(&[("run-once", false), ("skip", true)]) => "`run-once`, `skip`",
         default: false => "`run-once`",
         if_invalid: false => "`run-once`",
@@ -208,7 +208,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Restricts published ports to the address 127.0.0.1 of each node. A port such as `127.0.0.1:8080:80` in a Compose
     /// file sets this label.
     LOOPBACK_PORTS = "mesh.loopback-ports" => loopback_ports: Vec<Ports> {
-        since: 2,
+        since: 4,
         parse: port_list => "A comma-separated list of published ports, such as `8080/tcp,53/udp`",
         default: Vec::new() => "Ports are published on every address",
         if_invalid: [false, true].map(|udp| Ports { first: 1, last: u16::MAX, udp }).into() => "all ports",
@@ -217,7 +217,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Lists the services that may connect to this service, and on which ports. In a stack, a name without a leading
     /// `/` means a service of that stack. `--allow-from` sets this label.
     ALLOW = Label::Allow.key() => allow: Option<Rules> {
-        since: 2,
+        since: 4,
         parse: |value| rules(value, Label::Allow)
             => "`none`, or a comma-separated list such as `app:5432, /monitor_*:9100-9199, logs:514/udp`",
         default: None => "Set by `mesh.default-policy`",
@@ -227,7 +227,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Lists the source addresses that may use the service's published ports and routes. A port in a rule is the target
     /// port, not the published port. `--allow-client` sets this label.
     CLIENTS = Label::Clients.key() => clients: Option<Rules> {
-        since: 2,
+        since: 4,
         parse: |value| rules(value, Label::Clients)
             => "`none`, or a comma-separated list such as `203.0.113.0/24:443, 198.51.100.7`",
         default: None => "All clients",
@@ -237,7 +237,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Lists the destinations outside the cluster that the service's tasks may resolve and reach. `--allow-egress` sets
     /// this label.
     EGRESS = Label::Egress.key() => egress: Option<Rules> {
-        since: 2,
+        since: 4,
         parse: |value| rules(value, Label::Egress)
             => "`none`, or a comma-separated list such as `api.example.com:443, *.example.org, 10.8.0.0/16, internet`",
         default: None => "All destinations",
@@ -247,7 +247,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// Selects whether violations of the service's network policy are rejected or only reported. `--policy` sets this
     /// label.
     POLICY = "mesh.policy" => audit: bool {
-        since: 2,
+        since: 4,
         parse: is_audit => "`enforce`, `audit`",
         default: false => "`enforce`",
         if_invalid: false => "`enforce`",

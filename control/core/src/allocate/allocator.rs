@@ -137,7 +137,6 @@ impl Allocator {
 fn needs_addresses(store: &Store, task: &Task) -> bool {
     let joins_late = || {
         !task.status.state.is_final()
-            && store.tracks_releases()
             && (store.misses_ingress(task)
                 || (store.gateway_network().is_some() && store.misses_gateway(task)))
     };

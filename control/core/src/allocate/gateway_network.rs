@@ -39,7 +39,7 @@ pub(super) fn is_affected(store: &Store, change: &Change) -> bool {
 /// Creates the network if a route needs it, and updates its gateways.
 pub(super) fn plan(draft: &mut Draft<'_>) {
     let store = draft.store();
-    let is_needed = store.gateway_network().is_some() || (store.has_gateway() && store.tracks_releases());
+    let is_needed = store.gateway_network().is_some() || store.has_gateway();
     if is_needed && let Ok(network) = existing_or_new(store) {
         let gateways = gateways(store, &network);
         draft.put_network(Network { gateways, ..network });

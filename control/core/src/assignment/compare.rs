@@ -104,20 +104,10 @@ impl AssignmentSet {
         all.add(tasks.iter().map(|(id, task)| (id, AgentWork::of(task))));
         all.add(secrets.keys());
         all.add(configs.keys());
-        if !self.certificates.is_empty() {
-            all.add(self.certificates.iter().map(|(host, it)| (host, ByteArray::from(it.digest))));
-        }
-        if !self.challenges.is_empty() {
-            all.add(&self.challenges);
-        }
-        // Omit `policies` if it is empty, so that the digest matches on nodes of cluster version 1, which lack this
-        // table.
-        if !policies.is_empty() {
-            all.add(policies);
-        }
-        if let Some(gateway) = &self.gateway {
-            all.add([gateway]);
-        }
+        all.add(self.certificates.iter().map(|(host, it)| (host, ByteArray::from(it.digest))));
+        all.add(&self.challenges);
+        all.add(policies);
+        all.add([&self.gateway]);
         all.0.finalize().into()
     }
 

@@ -26,11 +26,11 @@ pub struct ClusterSettings {
     /// Whether tasks are blocked from reaching the cloud metadata address ([`crate::label::BLOCK_METADATA`]).
     #[n(3)]
     pub block_metadata: bool,
-    /// The number of tasks in each replica's history. `None` before cluster version 3.
-    #[cbor(n(4), tag(60003))]
-    pub task_history_limit: Option<u64>,
+    /// The number of tasks in each replica's history.
+    #[n(4)]
+    pub task_history_limit: u64,
     /// The stage of cluster-wide encryption that the node must apply.
-    #[cbor(n(5), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(5), skip_if = "mesh_encoding::is_default")]
     pub encryption: Stage,
 }
 
@@ -42,7 +42,7 @@ impl Default for ClusterSettings {
             ingress_reply: cluster.ingress_reply,
             heartbeat: cluster.heartbeat,
             block_metadata: false,
-            task_history_limit: None,
+            task_history_limit: cluster.task_history_limit,
             encryption: Stage::Off,
         }
     }

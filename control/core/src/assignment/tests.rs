@@ -96,7 +96,6 @@ fn sample(bits: u8) -> AssignmentSet {
         balancing: Balancing::default(),
         keeps_addresses: true,
         publish_not_ready: false,
-        joins_sockets: false,
         routing: Arc::default(),
         requests: mesh_route::RequestOptions::default(),
         callers: None,

@@ -44,8 +44,6 @@ const POOLED_REQUESTS: u64 = 10;
 /// The state of one canary's analysis on the leader.
 #[derive(Debug)]
 pub struct Analyzer {
-    /// Whether the nodes can take a canary out of traffic. Otherwise, a symptom only prevents the promotion.
-    pub can_withdraw: bool,
     analysis: Analysis,
     sampler: Sampler,
     trial: Trial,
@@ -73,13 +71,7 @@ struct Trial {
 impl Analyzer {
     /// Continues the stored `analysis`.
     pub fn new(analysis: Analysis) -> Self {
-        Self {
-            can_withdraw: true,
-            analysis,
-            sampler: Sampler::default(),
-            trial: Trial::default(),
-            returns: 0,
-        }
+        Self { analysis, sampler: Sampler::default(), trial: Trial::default(), returns: 0 }
     }
 
     /// Adds the cumulative counters that the nodes have just reported, and returns the updated analysis.
@@ -122,10 +114,7 @@ impl Analyzer {
                 && evidence.canary.http_successes < SUCCESSES_MIN.min(age.as_secs() * RATE_MIN)
         });
         let is_warm = age >= Some(monitor);
-        if self.can_withdraw
-            && let Some((symptom, tally)) =
-                self.lasting_symptom().or_else(|| self.stalled(is_warm, is_starved))
-        {
+        if let Some((symptom, tally)) = self.lasting_symptom().or_else(|| self.stalled(is_warm, is_starved)) {
             self.trial.withdrawal = Some((now, symptom, tally));
             self.analysis.evidence.grpc_status = self.trial.total.grpc_status(symptom);
             let Tally { affected, requests, .. } = tally;

@@ -24,12 +24,12 @@ pub fn record_canary_analysis(
 ) -> Option<Transaction> {
     let service = store.service(id)?;
     let stored = service.running_analysis().filter(|it| it.spec_version == analysis.spec_version)?;
-    let finding = analysis.finding.filter(|_| store.tracks_releases());
-    let mut analysis = Analysis { ready_at: stored.ready_at, finding, ..analysis.clone() };
-    analysis.evidence.grpc_status.take_if(|_| !store.tracks_releases());
+    let analysis = Analysis { ready_at: stored.ready_at, ..analysis.clone() };
     let is_due = analysis != stored && now.since(service.meta.updated_at) >= SAVE_INTERVAL;
-    (is_due || (analysis.verdict, finding) != (stored.verdict, stored.finding)).then(|| Transaction {
-        at: now,
-        writes: vec![Write::update(canary::with_analysis(store, service, analysis, now).into())],
+    (is_due || (analysis.verdict, analysis.finding) != (stored.verdict, stored.finding)).then(|| {
+        Transaction {
+            at: now,
+            writes: vec![Write::update(canary::with_analysis(store, service, analysis, now).into())],
+        }
     })
 }

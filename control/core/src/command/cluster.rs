@@ -2,7 +2,7 @@
 
 use super::node::{JoinNode, new_node};
 use super::{find, network, tunnel, validate};
-use crate::encryption::{ENCRYPTION_VERSION, Reason, Stage};
+use crate::encryption::{Reason, Stage};
 use crate::id::{ClusterId, Entropy};
 use crate::label::{
     ACME_DIRECTORY, ACME_DNS_SECRET, ACME_EMAIL, ACME_ROOT, BLOCK_METADATA, DEFAULT_POLICY, Declared,
@@ -68,14 +68,11 @@ pub fn init_cluster(
     validate::new_cluster(&request.spec)?;
     check_dns_secret(store, &request.spec)?;
     let version = request.node.description.versions.max;
-    validate::declared(&request.spec.labels, None, version)?;
+    validate::declared(&request.spec.labels, version)?;
     crate::routes::check_settings(store, &request.spec.labels.parsed().gateway)?;
     let mut node = new_node(request.node, version)?;
     let (labels, data_path_addr) = (&mut request.spec.labels, node.status.data_path_addr);
-    if version >= ENCRYPTION_VERSION
-        && !labels.contains_key(ENCRYPTION)
-        && Reason::of(node.status.addr, data_path_addr).is_some()
-    {
+    if !labels.contains_key(ENCRYPTION) && Reason::of(node.status.addr, data_path_addr).is_some() {
         labels.extend([(ENCRYPTION.to_owned(), "on".to_owned())]);
     }
     let encryption = if labels.parsed().encryption { Stage::On } else { Stage::Off };
@@ -126,7 +123,7 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
             spec.labels.extend(kept.map(|value| (key.to_owned(), value.clone())));
         }
         validate::cluster(&spec)?;
-        validate::declared(&spec.labels, Some(&cluster.spec.labels), cluster.version)?;
+        validate::declared(&spec.labels, cluster.version)?;
         crate::routes::check_settings(store, &spec.labels.parsed().gateway)?;
         check_immutable_settings(&cluster.spec, &spec)?;
         if store.wants_encryption()

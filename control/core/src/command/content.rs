@@ -65,7 +65,7 @@ pub fn update_content<K: ContentKind>(
 
 fn check_labels(store: &Store, labels: &Labels) -> Result<(), Refusal> {
     validate::labels(labels, "labels")?;
-    validate::declared::<label::ContentValues>(&labels.clone().into(), None, store.cluster_version())
+    validate::declared::<label::ContentValues>(&labels.clone().into(), store.cluster_version())
 }
 
 /// Builds the transaction that removes a secret or config. Fails if it does not exist or a service still uses it.

@@ -43,19 +43,13 @@ pub(crate) fn truncate_description(description: &mut NodeDescription) -> Option<
     description.addresses.sort_by_key(|address| (address.is_private(), *address));
     description.addresses.truncate(ADDRESSES_MAX);
     description.addresses.shrink_to_fit();
-    let NodeDescription {
-        hostname, os, arch, engine_version, engine_labels, routes, listening, generic, ..
-    } = description;
+    let NodeDescription { hostname, os, arch, engine_version, engine, routes, listening, generic, .. } =
+        description;
     *hostname = hostname.chars().take(HOSTNAME_MAX).map(hostname_character).collect();
     for word in [os, arch, engine_version] {
         sanitize_text(word, PLATFORM_FIELD_MAX);
     }
-    let labels = engine_labels.to_map().into_iter().map(|(mut key, mut value)| {
-        sanitize_text(&mut key, validate::LABELS_BYTES_MAX);
-        sanitize_text(&mut value, validate::LABELS_BYTES_MAX);
-        (key, value)
-    });
-    *engine_labels = labels.collect();
+    engine.sanitize();
     if routes.len() > ENTRIES_MAX {
         truncated.push(format!("{ENTRIES_MAX} routes"));
         // Sort routes to private address ranges first, so that truncating the list keeps them. These routes matter
@@ -96,7 +90,6 @@ fn is_private(route: &IpNet) -> bool {
 
 /// Fails if a node description is invalid, or still too large after [`truncate_description`].
 pub(crate) fn check_description(description: &NodeDescription) -> Result<(), Refusal> {
-    validate::labels(&description.engine_labels, "engine labels")?;
     if description.hostname.is_empty() {
         return Err(Refusal::invalid("hostname", "must be 1 to 255 bytes long"));
     }

@@ -35,7 +35,7 @@ pub fn create_network(
 ) -> Result<(NetworkId, Transaction), Refusal> {
     let cluster = find::cluster(store)?;
     check(&spec)?;
-    validate::declared(&spec.labels, None, cluster.version)?;
+    validate::declared(&spec.labels, cluster.version)?;
     if store.network_by_name(spec.name.as_str()).is_some() {
         return Err(Refusal::NameTaken { kind: ObjectKind::Network, name: spec.name.to_string() });
     }

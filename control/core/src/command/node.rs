@@ -6,11 +6,9 @@ use std::sync::Arc;
 
 use super::description::{HOSTNAME_MAX, check_description, truncate_description};
 use super::{find, quorum, tunnel, validate};
-use crate::encryption::{ENCRYPTION_VERSION, is_assigned_number};
+use crate::encryption::is_assigned_number;
 use crate::id::NodeId;
-use crate::object::{
-    ADDRESS_PROOF_VERSION, ManagerStatus, Meta, Node, NodeDescription, NodeState, NodeStatus,
-};
+use crate::object::{ManagerStatus, Meta, Node, NodeDescription, NodeState, NodeStatus};
 use crate::refusal::Refusal;
 use crate::spec::{NodeSpec, Role};
 use crate::store::{Expect, Key, Store, Transaction, Write};
@@ -53,7 +51,6 @@ pub fn join_node(store: &Store, request: JoinNode, now: Timestamp) -> Result<Tra
     let mut node = new_node(request, store.cluster_version())?;
     node.status.nat_addr = nat_addr;
     admit(store, &mut node, source)?;
-    node.status.nat_addr.take_if(|_| store.cluster_version() < ENCRYPTION_VERSION);
     disambiguate_hostname(store, &mut node);
     Ok(Transaction { at: now, writes: vec![Write::create(node.into())] })
 }
@@ -137,7 +134,7 @@ pub fn update_node(
     if !known.meta.is_current(version) {
         return Err(Refusal::OutOfSequence);
     }
-    validate::node(&spec, Some(&known.spec), store.cluster_version())?;
+    validate::node(&spec, store.cluster_version())?;
     if spec.role == Role::Worker {
         quorum::check_demotion(store, known, reachable)?;
     } else if known.spec.role == Role::Worker {
@@ -258,9 +255,9 @@ pub(crate) fn check_data_path_as_number(
 ) -> Result<(), Refusal> {
     tunnel::check_ipv4(data_path_addr)?;
     for other in other_live_nodes(store, id) {
-        let published_on = &other.description.engine_labels.parsed().published_on;
+        let published_on = &other.description.engine.published_on;
         // Reject the data path address if another node has the same one. Also reject it if another node serves
-        // published ports on that address, according to its `published-on` label.
+        // published ports on that address, according to its description.
         //
         // Ignore the label if this node already has the address. Otherwise, a malicious node could lock this node out
         // by adding the address to its own label.
@@ -310,8 +307,8 @@ fn empty_transaction(now: Timestamp) -> Transaction {
 
 pub(super) fn new_node(request: JoinNode, version: ClusterVersion) -> Result<Node, Refusal> {
     let JoinNode { id, spec, mut description, addr, data_path_addr, manager, issuer, source: _ } = request;
-    validate::node(&spec, None, version)?;
-    // A node reports its volumes and interface addresses only in a session.
+    validate::node(&spec, version)?;
+    // The leader stores a node's volumes and interface addresses only when a session reports them.
     description.volumes = None;
     description.addresses.clear();
     // Ignore the warning that `truncate_description` returns. The same warning is reported later, when the node opens
@@ -320,14 +317,13 @@ pub(super) fn new_node(request: JoinNode, version: ClusterVersion) -> Result<Nod
     check_description(&description)?;
     check_host_addresses(addr, data_path_addr)?;
     let message = "waiting for the node to connect".to_owned();
-    let is_data_path_unproven = version >= ADDRESS_PROOF_VERSION;
     let status = NodeStatus {
         state: NodeState::Unknown,
         message,
         addr,
         data_path_addr,
         replace_at: None,
-        is_data_path_unproven,
+        is_data_path_unproven: true,
         assigned_number: None,
         nat_addr: None,
     };

@@ -50,7 +50,7 @@ pub fn restore_cluster(
     manager.status.assigned_number = backup.node(manager.id).and_then(|it| it.status.assigned_number);
     tunnel::number_first_manager(backup, &mut manager, cluster.encryption)?;
     disambiguate_hostname(backup, &mut manager);
-    distrust_report(backup, &mut manager);
+    distrust_report(&mut manager);
 
     let others = backup.nodes().filter(|node| node.id != manager.id);
     let write = |node: &Arc<Node>| {
@@ -58,7 +58,7 @@ pub fn restore_cluster(
             return Write::Delete { key: Key::Node(node.id), expect: Expect::Version(node.meta.version) };
         }
         let mut node = restored_node(node, &manager, cluster.spec.replace_after, now);
-        distrust_report(backup, &mut node);
+        distrust_report(&mut node);
         Write::update(node.into())
     };
     let mut writes: Vec<_> = cancel_volume_work(backup).chain(others.map(write)).collect();
@@ -78,10 +78,8 @@ pub fn restore_cluster(
 }
 
 /// Makes the volumes with cluster scope wait until `node` has reported its disk again.
-fn distrust_report(backup: &Store, node: &mut Node) {
-    if backup.tracks_volumes() {
-        node.description.volumes.get_or_insert_default().is_outdated = true;
-    }
+fn distrust_report(node: &mut Node) {
+    node.description.volumes.get_or_insert_default().is_outdated = true;
 }
 
 /// Returns the writes that cancel the moves, stamps and task starts that were in progress for volumes with cluster

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::{find, validate, volume_scope};
 use crate::id::{Entropy, ServiceId};
-use crate::object::{JobStatus, Meta, Release, Service, ServiceEndpoint, VOLUME_IDENTITY_VERSION};
+use crate::object::{JobStatus, Meta, Release, Service, ServiceEndpoint};
 use crate::orchestrate::{cron, spec_change, timetable};
 use crate::port::{Port, Protocol};
 use crate::refusal::Refusal;
@@ -37,7 +37,7 @@ pub fn create_service(
     spec_change::check_references(store, &spec.task)?;
     let id = ServiceId::new(entropy);
     let endpoint = allocate::service_endpoint(store, id, &spec, &ServiceEndpoint::default())?;
-    let waits = store.tracks_releases() && !spec.labels.parsed().depends_on.is_empty();
+    let waits = !spec.labels.parsed().depends_on.is_empty();
     let awaits_since = waits.then(|| store.index());
     let job = spec.mode.is_job().then_some(JobStatus { iteration: 0, last_execution: now });
     let mut service = Service {
@@ -50,7 +50,7 @@ pub fn create_service(
         update: None,
         job,
         rebalance: None,
-        directory_pins: (store.cluster_version() >= VOLUME_IDENTITY_VERSION).then(BTreeMap::new),
+        directory_pins: BTreeMap::new(),
         release: Release { awaits_since, ..Release::default() },
         schedule: None,
     };
@@ -97,7 +97,6 @@ pub fn update_service(
     }
     let mut service = spec_change::updated(store, old, spec, now)?;
     service.release.dropped_private_ports.retain(|_| !opens_ports);
-    store.pin_running_replicas(&mut service);
     let mut writes = volume_scope::declare(store, &service)?;
     writes.extend(store.with_new_attempts(&service).into_iter().map(|task| Write::update(task.into())));
     writes.insert(0, Write::update(service.into()));

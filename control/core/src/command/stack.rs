@@ -49,7 +49,6 @@ pub fn record_deployment(store: &Store, transaction: &mut Transaction, deploymen
         return;
     };
     let before = match store.service(service.id) {
-        _ if !store.tracks_releases() => return,
         Some(old) if is_unreleased(store, old) && old.release.edited_at == 0 => old.release.before.clone(),
         Some(old) if is_unreleased(store, old) => old.previous_spec.clone(),
         Some(old) if old.spec == service.spec => return,

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use crate::encryption::{NUMBER_PREFIX, Reason, Stage};
-use crate::engine_info::EngineInfo;
 use crate::id::NodeId;
 use crate::object::{Node, NodeDescription, NodeState};
 use crate::refusal::Refusal;
@@ -45,7 +44,7 @@ pub(super) fn number_first_manager(store: &Store, node: &mut Node, stage: Stage)
 }
 
 /// Returns `source`, the address from which a node has connected, if NAT has translated it. Returns `None` if the node
-/// has not reported its interface addresses, as older releases do not.
+/// has not reported its interface addresses.
 pub(crate) fn nat_addr(
     source: Option<IpAddr>,
     description: &NodeDescription,
@@ -108,7 +107,7 @@ pub(super) fn check_promotion(node: &Node) -> Result<(), Refusal> {
 /// A node that reports no keys also keeps its stored keys, so that no other node can claim them during a restart.
 pub(crate) fn reject_foreign_keys<'s>(store: &'s Store, node: &mut Node) -> Option<&'s Node> {
     fn keys(node: &Node) -> &[String] {
-        &node.description.engine_labels.parsed().public_keys
+        &node.description.engine.public_keys
     }
     fn prefix(key: &str) -> &str {
         key.get(..KEY_PREFIX_CHARS).unwrap_or(key)
@@ -122,7 +121,7 @@ pub(crate) fn reject_foreign_keys<'s>(store: &'s Store, node: &mut Node) -> Opti
     let owner =
         other_members(store, node.id).find(|other| keys(other).iter().any(|key| new.contains(prefix(key))));
     if owner.is_some() || keys(node).is_empty() {
-        EngineInfo::set_public_keys(&mut node.description.engine_labels, stored);
+        node.description.engine.public_keys = stored.to_vec();
     }
     owner
 }

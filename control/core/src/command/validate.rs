@@ -77,14 +77,9 @@ pub(super) fn labels(labels: &Labels, field: &str) -> Checked {
     require(!labels.contains_key(""), field, "label keys must not be empty")
 }
 
-/// Validates the `mesh.*` labels of an object against their declarations and the `cluster` version. For an update,
-/// `stored` holds the object's current labels.
-pub(super) fn declared<T: Declared>(
-    labels: &Parsed<T>,
-    stored: Option<&Parsed<T>>,
-    cluster: ClusterVersion,
-) -> Checked {
-    labels.check_write(stored, cluster).map_err(|Problem { key, error }| {
+/// Validates the `mesh.*` labels of an object against their declarations and the `cluster` version.
+pub(super) fn declared<T: Declared>(labels: &Parsed<T>, cluster: ClusterVersion) -> Checked {
+    labels.check_write(cluster).map_err(|Problem { key, error }| {
         let reason = match error {
             LabelError::NeedsUpgrade { required } => NeedsUpgrade { required, cluster }.to_string(),
             other => other.to_string(),
@@ -124,7 +119,7 @@ pub(super) fn service(
     require(!image.is_empty(), "image", "image reference must be provided")?;
     *image = image::normalize(image).map_err(|error| Refusal::invalid("image", error.to_string()))?;
     labels(&spec.labels, "labels")?;
-    service_labels(spec, stored, cluster)?;
+    service_labels(spec, cluster)?;
     spec.network_options.values().try_for_each(|options| labels(options, "network driver options"))?;
     mode(spec.mode)?;
     cron::check(spec)?;
@@ -158,20 +153,15 @@ fn mode(mode: ServiceMode) -> Checked {
 }
 
 /// Validates the `mesh.*` labels of a service, its container and its volumes.
-fn service_labels(spec: &ServiceSpec, stored: Option<&ServiceSpec>, cluster: ClusterVersion) -> Checked {
-    declared(&spec.labels, stored.map(|old| &old.labels), cluster)?;
-    let of_container = |spec: &ServiceSpec| spec.task.container.labels.clone().into();
-    declared::<label::ContainerValues>(&of_container(spec), stored.map(of_container).as_ref(), cluster)?;
+fn service_labels(spec: &ServiceSpec, cluster: ClusterVersion) -> Checked {
+    declared(&spec.labels, cluster)?;
+    declared::<label::ContainerValues>(&spec.task.container.labels.clone().into(), cluster)?;
     for mount in &spec.task.container.options.mounts {
         if let MountSource::Volume { labels, .. } = &mount.source {
-            declared(labels, None, cluster)?;
+            declared(labels, cluster)?;
         }
     }
     let values = spec.labels.parsed();
-    for rule in values.egress.iter().flat_map(|rules| rules.iter()) {
-        NeedsUpgrade::check(&mesh_encoding::encode(rule), cluster)
-            .map_err(|error| Refusal::invalid(format!("label {}", label::EGRESS), error.to_string()))?;
-    }
     duration(values.drain.unwrap_or_default(), &format!("label {}", label::DRAIN))?;
     duration(values.request_timeout.unwrap_or_default(), &format!("label {}", label::TIMEOUT))?;
     require(
@@ -344,9 +334,9 @@ fn update(config: &UpdateConfig, what: &str) -> Checked {
     require(ratio, &format!("{what} max failure ratio"), "cannot be less than 0 or bigger than 1")
 }
 
-pub(super) fn node(spec: &NodeSpec, stored: Option<&NodeSpec>, cluster: ClusterVersion) -> Checked {
+pub(super) fn node(spec: &NodeSpec, cluster: ClusterVersion) -> Checked {
     labels(&spec.labels, "labels")?;
-    declared(&spec.labels, stored.map(|old| &old.labels), cluster)?;
+    declared(&spec.labels, cluster)?;
     let named = spec.name.as_ref().is_none_or(|text| text.is_empty() || name::is_node_name(text));
     require(named, "name", "must be valid as a DNS name component")
 }

@@ -9,7 +9,6 @@ use crate::scheduler::{is_suitable, takes_tasks};
 use crate::store::{Expect, Key, Object, StampOrder, Store, Transaction, VolumeGroup, Write};
 use crate::text::{MESSAGE_MAX, sanitize_text};
 use crate::time::Timestamp;
-use crate::version::NeedsUpgrade;
 
 /// Returns the volume set on `node` that contains the volume `name`. If there is none, returns a new set with only that
 /// volume.
@@ -46,13 +45,6 @@ pub fn use_volume(
     entropy: &mut dyn Entropy,
 ) -> Result<Transaction, Refusal> {
     let refuse = |reason: String| Err(Refusal::VolumeConflict { name: name.to_owned(), reason });
-    if !store.tracks_volumes() {
-        let required = crate::object::VOLUME_IDENTITY_VERSION;
-        return refuse(format!(
-            "cannot be changed: {}",
-            NeedsUpgrade { required, cluster: store.cluster_version() }
-        ));
-    }
     let Some(volume) = store.volume(name) else {
         return refuse("is not known to the managers; see `meshctl volume ls --cluster`".to_owned());
     };

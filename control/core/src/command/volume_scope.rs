@@ -80,7 +80,7 @@ pub(crate) fn new_volume(store: &Store, name: &str) -> Volume {
 /// Fails if the service would get different files than a volume's other services, would run a second writer on a volume
 /// that is made for one, or cannot run on the same node as those services.
 pub(super) fn declare(store: &Store, service: &Service) -> Result<Vec<Write>, Refusal> {
-    if !store.tracks_volumes() || service.spec.task.node_volumes().next().is_none() {
+    if service.spec.task.node_volumes().next().is_none() {
         return Ok(Vec::new());
     }
     let old = store.service(service.id);

@@ -12,12 +12,11 @@ use crate::assignment::{
 };
 use crate::balancing::Balancing;
 use crate::content::Data;
-use crate::encryption::{ENCRYPTION_VERSION, Stage, is_assigned_number};
+use crate::encryption::{Stage, is_assigned_number};
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::label;
 use crate::object::{
     Cluster, EndpointId, GATEWAY_NETWORK, Network, Node, NodeState, Service, Task, TaskState,
-    VOLUME_IDENTITY_VERSION,
 };
 use crate::policy;
 use crate::port::Protocol;
@@ -176,8 +175,7 @@ pub(super) fn settings(cluster: &Cluster) -> ClusterSettings {
         ingress_reply: cluster.spec.ingress_reply,
         heartbeat: cluster.spec.heartbeat,
         block_metadata: cluster.spec.labels.parsed().block_metadata,
-        task_history_limit: (cluster.version >= VOLUME_IDENTITY_VERSION)
-            .then_some(cluster.spec.task_history_limit),
+        task_history_limit: cluster.spec.task_history_limit,
         encryption: cluster.encryption,
     }
 }
@@ -192,12 +190,12 @@ const KEY_MAX: usize = 64;
 
 /// Returns the information about `node` that other nodes need, or `None` if `node` has left the cluster.
 pub(super) fn peer(store: &Store, node: &Node) -> Option<PeerView> {
-    let keys = node.description.engine_labels.parsed().public_keys.iter();
+    let keys = node.description.engine.public_keys.iter();
     (node.status.state != NodeState::Disconnected).then(|| PeerView {
         address: node.status.number(),
         weight: node.spec.labels.parsed().weight,
         public_keys: keys.take(2).filter(|key| key.len() <= KEY_MAX).cloned().collect(),
-        addresses: if store.cluster_version() < ENCRYPTION_VERSION { Vec::new() } else { addresses(node) },
+        addresses: addresses(node),
         // Managers are trusted.
         is_unproven: node.status.is_data_path_unproven
             && node.manager.is_none()
@@ -233,7 +231,7 @@ fn addresses(node: &Node) -> Vec<Ipv4Addr> {
 }
 
 fn candidates(node: &Node) -> Vec<IpAddr> {
-    let reported = &node.description.engine_labels.parsed().candidates;
+    let reported = &node.description.engine.candidates;
     let all = [&node.status.data_path_addr, &node.status.addr].into_iter().chain(reported);
     let mut seen = BTreeSet::new();
     all.map(IpAddr::to_canonical).filter(|address| is_reachable(address) && seen.insert(*address)).collect()
@@ -310,11 +308,10 @@ pub(super) fn task_endpoints(store: &Store, task: Option<&Arc<Task>>) -> BTreeMa
         hostname: hostname.clone(),
         service: task.service,
         active,
-        is_failing: task.is_last_resort() && store.tracks_releases(),
-        is_encrypted: store.cluster_version() >= ENCRYPTION_VERSION
-            && store
-                .global_networks()
-                .any(|id| id == endpoint.network && store.is_always_encrypted(task, id)),
+        is_failing: task.is_last_resort(),
+        is_encrypted: store
+            .global_networks()
+            .any(|id| id == endpoint.network && store.is_always_encrypted(task, id)),
         leaves: task.desired_state > TaskState::Running,
         node_is_away,
         spec_version: task.spec_version,
@@ -348,19 +345,15 @@ pub(super) fn service(
     let is_public = ingress || (service.spec.uses_gateway() && is_visible(GATEWAY_NETWORK));
     let published = service.endpoint.ports.iter().filter(|_| ingress);
     let labels = service.spec.labels.parsed();
-    let mut balancing = Balancing::of(labels);
-    // Nodes from before cluster version 3 do not know this field.
-    balancing.ignores_zones &= store.tracks_releases();
     let is_proxied = service.spec.uses_request_proxy() && joined.clone().next().is_some();
     let callers =
         || policy::of_service(service, policy::default_mode(store), &[Label::Allow, Label::Clients]);
     let view = ServiceView {
         name: service.spec.name.to_string(),
         created: service.meta.created_version,
-        balancing,
+        balancing: Balancing::of(labels),
         keeps_addresses: service.spec.keeps_addresses(),
         publish_not_ready: labels.publish_not_ready,
-        joins_sockets: false,
         routing: service.spec.routing().clone(),
         requests: labels.requests(),
         callers: is_proxied.then(callers).flatten(),

@@ -23,8 +23,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     // A node that needs the tunnel can join at the moment at which the user turns encryption off.
     let is_wanted = store.wants_encryption() || !store.tunnel_only_nodes().is_empty();
     let mut live = store.nodes().filter(|node| !node.status.state.is_down_or_left());
-    let is_complete =
-        live.all(|node| node.description.engine_labels.parsed().has_completed(cluster.encryption));
+    let is_complete = live.all(|node| node.description.engine.has_completed(cluster.encryption));
     let encryption = cluster.encryption.next(is_wanted, is_complete);
     if encryption != cluster.encryption {
         draft.put_cluster(Cluster { encryption, ..Cluster::clone(cluster) });

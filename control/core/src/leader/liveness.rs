@@ -329,9 +329,8 @@ impl Liveness {
         }
         match change {
             Change::Cluster(Delta { old, new }) => {
-                // A new cluster version can allow more of a node's description to be stored, and encryption allows
-                // more addresses.
-                let [old, new] = [old, new].map(|side| side.as_ref().map(|it| (it.version, it.encryption)));
+                // Encryption allows more addresses.
+                let [old, new] = [old, new].map(|side| side.as_ref().map(|it| it.encryption));
                 self.recheck_claims |= old != new;
                 (self.heartbeat, self.replace_after) = (heartbeat(store), replace_after(store));
                 self.changed.extend(self.silent.keys());

@@ -12,8 +12,7 @@ use crate::command::{
     check_data_path_as_number, check_description, check_host_addresses, other_node_with_hostname,
     truncate_description, tunnel,
 };
-use crate::encryption::ENCRYPTION_VERSION;
-use crate::object::{ADDRESS_PROOF_VERSION, Node, NodeDescription, VolumeReport};
+use crate::object::{Node, NodeDescription, VolumeReport};
 use crate::refusal::Refusal;
 use crate::store::Store;
 
@@ -61,15 +60,14 @@ impl Registration {
         let mut warnings = Vec::new();
         let NodeDescription { hostname: last, volumes, addresses, .. } =
             std::mem::replace(&mut node.description, self.description.clone());
-        node.description.volumes = self.volumes.clone().filter(|_| store.tracks_volumes()).unwrap_or(volumes);
-        if !store.tracks_volumes() || node.description.addresses.is_empty() {
-            // The addresses need the same cluster version as the volumes. A restarted agent omits both at first.
+        node.description.volumes = self.volumes.clone().unwrap_or(volumes);
+        if node.description.addresses.is_empty() {
+            // An agent reports no addresses if it has failed to list them.
             node.description.addresses = addresses;
         }
         self.apply_number(store, node);
         warnings.extend(self.apply_addresses(store, node));
-        node.status.is_data_path_unproven = store.cluster_version() >= ADDRESS_PROOF_VERSION
-            && self.source != Some(node.status.data_path_addr);
+        node.status.is_data_path_unproven = self.source != Some(node.status.data_path_addr);
         let key_owner = tunnel::reject_foreign_keys(store, node);
         warnings.extend(key_owner.map(|owner| conflict_warning("the tunnel's", "public key", owner)));
         let reported = &self.description.hostname;
@@ -106,8 +104,7 @@ impl Registration {
     /// Records whether `node` is behind NAT, and assigns it a number if its data path address cannot serve as one.
     fn apply_number(&self, store: &Store, node: &mut Node) {
         let reported = self.data_path_addr;
-        if store.cluster_version() < ENCRYPTION_VERSION || check_host_addresses(self.addr, reported).is_err()
-        {
+        if check_host_addresses(self.addr, reported).is_err() {
             return;
         }
         if !self.description.addresses.is_empty() {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::rate_limiter::RateLimiter;
 use crate::draft::Draft;
 use crate::id::{NodeId, SessionId, TaskId};
-use crate::object::{LocalData, Task, TaskState, TaskStatus, VOLUME_IDENTITY_VERSION};
+use crate::object::{Task, TaskState, TaskStatus};
 use crate::store::{Change, Store};
 use crate::text::{MESSAGE_MAX, sanitize_text};
 use crate::time::Timestamp;
@@ -90,11 +90,6 @@ impl StatusReports {
         let mut tasks = BTreeSet::new();
         for (id, mut status) in statuses {
             sanitize(&mut status);
-            if let Some(container) = &mut status.container
-                && store.cluster_version() < VOLUME_IDENTITY_VERSION
-            {
-                container.local_data = LocalData::default();
-            }
             let newer = self.waiting.get(&id).is_none_or(|(of, old)| *of != node || supersedes(&status, old));
             let progress = store.task(id).is_some_and(|task| is_progress(task, node, &status));
             if newer && progress {

@@ -116,7 +116,7 @@ impl VolumeTracker {
         while !draft.is_full()
             && let Some(name) = self.due.pop_first()
         {
-            if !draft.store().tracks_volumes() || !Volume::is_valid_name(&name) {
+            if !Volume::is_valid_name(&name) {
                 continue;
             }
             let is_used = !draft.store().volume_owners(&name).is_empty();

@@ -379,7 +379,7 @@ fn verify(draft: &Draft<'_>, set: &VolumeSet, transfer: &VolumeMove) -> Option<V
     if node.status.state.is_down_or_left() {
         return ended(Some(format!("node {target} is down")));
     }
-    let slots = transfer.healthy.iter().flatten().filter(|_| set.node == transfer.to);
+    let slots = transfer.healthy.iter().filter(|_| set.node == transfer.to);
     let unhealthy = slots.filter_map(|slot| Some((slot.0, is_failing(draft, set, transfer, *slot)?)));
     let Some((service, is_failing)) = unhealthy.max_by_key(|(_, is_failing)| *is_failing) else {
         // Wait for the node's report, so that the volumes do not appear to be missing.
@@ -399,8 +399,7 @@ fn verify(draft: &Draft<'_>, set: &VolumeSet, transfer: &VolumeMove) -> Option<V
         return ended(Some(error));
     }
     let mut back = store.begin_move(set, transfer.from, true);
-    let transfer =
-        back.transfer.take().map(|it| VolumeMove { is_return: true, healthy: Some([].into()), ..it });
+    let transfer = back.transfer.take().map(|it| VolumeMove { is_return: true, healthy: [].into(), ..it });
     Some(VolumeSet { transfer, error: Some(error), ..back })
 }
 

@@ -39,7 +39,7 @@ pub struct Network {
     #[n(6)]
     pub is_removed: bool,
     /// The address of each node's HTTP gateway. Only the [`GATEWAY_NETWORK`] has entries.
-    #[cbor(n(7), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(7), skip_if = "mesh_encoding::is_default")]
     pub gateways: BTreeMap<NodeId, IpAddr>,
 }
 
@@ -62,8 +62,7 @@ pub struct TaskEndpoint {
     pub address: IpAddr,
     /// Whether the task got this endpoint after its others, because its service published its first port. It is
     /// always set in the [`GATEWAY_NETWORK`].
-    #[cbor(n(3), tag(60003), skip_if = "mesh_encoding::is_default")]
-    #[serde(default)]
+    #[cbor(n(3), skip_if = "mesh_encoding::is_default")]
     pub is_late: bool,
 }
 

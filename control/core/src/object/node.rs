@@ -9,7 +9,6 @@ use minicbor::{Decode, Encode};
 use super::{Meta, VolumeCopy, VolumeReport};
 use crate::engine_info::EngineInfo;
 use crate::id::NodeId;
-use crate::label::Parsed;
 use crate::port::{Port, Protocol};
 use crate::spec::{GenericAmount, NodeSpec, TaskSpec};
 use crate::time::Timestamp;
@@ -60,9 +59,10 @@ pub struct NodeDescription {
     /// The version of meshd on the node.
     #[n(5)]
     pub engine_version: String,
-    /// Labels that the node reports itself. Constraints refer to them as `engine.labels.KEY`.
-    #[n(6)]
-    pub engine_labels: Parsed<EngineInfo>,
+    /// The state of the node's runtime and dataplane. The tag makes the unsupported releases refuse the description
+    /// because of its version, instead of reporting corrupt data.
+    #[cbor(n(6), tag(60004))]
+    pub engine: Box<EngineInfo>,
     /// The destinations of the node's routes. Subnet allocation avoids these ranges where possible.
     #[cbor(n(7), with = "mesh_encoding::foreign")]
     pub routes: Vec<IpNet>,
@@ -78,11 +78,20 @@ pub struct NodeDescription {
     pub versions: VersionRange,
     /// The node's named volumes. In the store, `None` means that the node has reported none. In a message from the
     /// node, `None` leaves the stored report unchanged.
-    #[cbor(n(10), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(10), skip_if = "mesh_encoding::is_default")]
     pub volumes: Option<VolumeReport>,
     /// The IPv4 addresses of the node's interfaces. They are not verified.
-    #[cbor(n(11), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(11), skip_if = "mesh_encoding::is_default")]
     pub addresses: Vec<Ipv4Addr>,
+}
+
+impl NodeDescription {
+    /// Decodes only the field `versions`, which is readable even if the description comes from an unsupported release.
+    pub fn decode_versions(encoded: &[u8]) -> Option<VersionRange> {
+        #[derive(Decode)]
+        struct VersionsField(#[n(9)] VersionRange);
+        mesh_encoding::decode(encoded).ok().map(|VersionsField(versions)| versions)
+    }
 }
 
 impl Node {
@@ -129,9 +138,6 @@ impl NodeState {
     }
 }
 
-/// The cluster version from which the managers record whether a node has proved its data path address.
-pub const ADDRESS_PROOF_VERSION: crate::version::ClusterVersion = 3;
-
 /// A node's state and addresses, as recorded by the managers.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct NodeStatus {
@@ -152,16 +158,15 @@ pub struct NodeStatus {
     /// time. Otherwise the value is `None`.
     #[n(4)]
     pub replace_at: Option<Timestamp>,
-    /// Whether the node's latest session came from an address other than `data_path_addr`, or there has been none. It
-    /// is never set before cluster version 3, because older nodes rely on the receiving node to refuse their tasks.
-    #[cbor(n(5), tag(60003), skip_if = "mesh_encoding::is_default")]
+    /// Whether the node's latest session came from an address other than `data_path_addr`, or there has been none.
+    #[cbor(n(5), skip_if = "mesh_encoding::is_default")]
     pub is_data_path_unproven: bool,
     /// The number from 240.0.0.0/8 that identifies the node if `data_path_addr` cannot, because that address is behind
     /// NAT, is an IPv6 address, or also belongs to another node. Such a node is reachable only through the tunnel.
-    #[cbor(n(6), tag(60003))]
+    #[n(6)]
     pub assigned_number: Option<Ipv4Addr>,
     /// The source address of the node's latest session, if NAT has translated it.
-    #[cbor(n(7), tag(60003))]
+    #[n(7)]
     pub nat_addr: Option<IpAddr>,
 }
 

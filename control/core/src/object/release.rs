@@ -4,11 +4,6 @@ use minicbor::{Decode, Encode};
 
 use crate::port::PublishedPort;
 use crate::spec::ServiceSpec;
-use crate::version::ClusterVersion;
-
-/// The first cluster version that has a [`Release`], withdraws canaries, keeps failing tasks as a last resort, and lets
-/// running tasks join the ingress network.
-pub const RELEASE_VERSION: ClusterVersion = 3;
 
 /// The origin of a service's spec. All numbers are indexes of the Raft log, and 0 means never.
 #[derive(Debug, Clone, Default, PartialEq, Encode, Decode)]

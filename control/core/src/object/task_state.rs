@@ -99,8 +99,7 @@ pub struct ContainerStatus {
     /// The result of the task's health checks.
     #[n(3)]
     pub health: Health,
-    /// Empty before cluster version 3.
-    #[cbor(n(4), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(4), skip_if = "mesh_encoding::is_default")]
     pub local_data: LocalData,
 }
 

@@ -13,10 +13,6 @@ use sha2::{Digest, Sha256};
 use super::Meta;
 use crate::id::{VolumeId, VolumeKey};
 use crate::label::VolumeScope;
-use crate::version::ClusterVersion;
-
-/// The first cluster version at which volumes have records and stamps.
-pub const VOLUME_IDENTITY_VERSION: ClusterVersion = 3;
 
 /// Maximum length of a volume name, in bytes.
 pub(crate) const VOLUME_NAME_MAX: usize = 255;

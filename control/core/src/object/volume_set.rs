@@ -56,11 +56,11 @@ pub struct VolumeMove {
     #[n(5)]
     pub percent: u8,
     /// The service and slot of each task that was healthy when the move started. These slots must become healthy on the
-    /// target. `None` before cluster version 3, which has no `Verifying` phase.
-    #[cbor(n(6), tag(60003), skip_if = "mesh_encoding::is_default")]
-    pub healthy: Option<BTreeSet<(ServiceId, u32)>>,
+    /// target.
+    #[n(6)]
+    pub healthy: BTreeSet<(ServiceId, u32)>,
     /// Whether this move undoes an earlier move, after which the tasks did not become healthy.
-    #[cbor(n(7), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(7), skip_if = "mesh_encoding::is_default")]
     pub is_return: bool,
 }
 
@@ -80,7 +80,7 @@ pub enum MovePhase {
     #[n(3)]
     Finishing,
     /// The tasks start on `VolumeSet::node`. If they do not become healthy on the target, the volumes move back.
-    #[cbor(n(4), tag(60003))]
+    #[n(4)]
     Verifying,
 }
 
@@ -136,8 +136,8 @@ impl VolumeSet {
             MovePhase::Copying => (self.node, Some(MovePhase::Stopping)),
             MovePhase::Stopping => (self.node, Some(MovePhase::Syncing)),
             MovePhase::Syncing => (transfer.to, Some(MovePhase::Finishing)),
-            MovePhase::Finishing if transfer.healthy.is_some() => (self.node, Some(MovePhase::Verifying)),
-            MovePhase::Finishing | MovePhase::Verifying => (self.node, None),
+            MovePhase::Finishing => (self.node, Some(MovePhase::Verifying)),
+            MovePhase::Verifying => (self.node, None),
         };
         let transfer = phase.map(|phase| VolumeMove { phase, percent: 0, ..transfer.clone() });
         Self { node, transfer, ..self.clone() }

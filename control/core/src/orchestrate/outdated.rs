@@ -51,12 +51,10 @@ impl Store {
 }
 
 /// Returns whether an update must replace the task. A task is replaced if its spec or host ports differ from the
-/// service's. Before cluster version 3, it is also replaced if it has yet to join the ingress network.
+/// service's.
 pub(super) fn is_outdated(store: &Store, service: &Service, task: &Task) -> bool {
     task.spec_version != service.spec_version
-        && (has_other_spec(store, service, task)
-            || service.endpoint.host_ports() != sorted(&task.host_ports)
-            || (!store.tracks_releases() && store.misses_ingress(task)))
+        && (has_other_spec(store, service, task) || service.endpoint.host_ports() != sorted(&task.host_ports))
 }
 
 /// Returns whether the task's spec differs from the service's. A difference in placement is ignored if the task's node

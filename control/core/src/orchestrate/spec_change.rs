@@ -27,9 +27,7 @@ pub(crate) fn updated(
     now: Timestamp,
 ) -> Result<Service, Refusal> {
     let mut service = with_spec(store, old, spec, now)?;
-    if store.tracks_releases() {
-        record_release(store, old, &mut service);
-    }
+    record_release(store, old, &mut service);
     // Return early if the service keeps its current rolling update despite this spec change. Do not replace
     // `previous_spec`, so that a rollback still undoes the whole rolling update.
     if keeps_current_update(old, &service) {
@@ -88,7 +86,7 @@ pub(crate) fn rolled_back(
     let spec = policy::keep_in_rollback(&policy::loopback::with_dropped_ports(old), previous)?;
     let kept_policy = spec.labels != previous.labels;
     let mut service = Service { previous_spec: None, ..with_spec(store, old, spec, now)? };
-    if store.tracks_releases() && service.spec_version != old.spec_version {
+    if service.spec_version != old.spec_version {
         (service.release.awaits_since, service.release.rolled_back_at) = (None, store.index() + 1);
     }
     let mut update = update_status::begin_rollback(store, &service, message, kept_policy, now);
@@ -151,10 +149,8 @@ fn with_spec(store: &Store, old: &Service, spec: ServiceSpec, now: Timestamp) ->
     check_references(store, &spec.task)?;
     let endpoint = allocate::service_endpoint(store, old.id, &spec, &old.endpoint)?;
     let mut service = Service { spec, endpoint, ..old.clone() };
-    if store.tracks_releases() {
-        service.release.dropped_private_ports = policy::loopback::dropped_private_ports(old, &service.spec);
-    }
-    if changes_tasks(store, old, &service) {
+    service.release.dropped_private_ports = policy::loopback::dropped_private_ports(old, &service.spec);
+    if changes_tasks(old, &service) {
         service.spec_version += 1;
         if old.runs_on_update() && service.runs_on_update() {
             service.schedule = None;
@@ -165,12 +161,9 @@ fn with_spec(store: &Store, old: &Service, spec: ServiceSpec, now: Timestamp) ->
     Ok(service)
 }
 
-/// Returns whether changing the service from `old` to `new` may require its tasks to be replaced. Before cluster
-/// version 3, joining the ingress network requires new tasks.
-fn changes_tasks(store: &Store, old: &Service, new: &Service) -> bool {
-    !old.spec.task.is_equivalent(&new.spec.task)
-        || old.endpoint.host_ports() != new.endpoint.host_ports()
-        || (new.joins_ingress() && !old.joins_ingress() && !store.tracks_releases())
+/// Returns whether changing the service from `old` to `new` may require its tasks to be replaced.
+fn changes_tasks(old: &Service, new: &Service) -> bool {
+    !old.spec.task.is_equivalent(&new.spec.task) || old.endpoint.host_ports() != new.endpoint.host_ports()
 }
 
 /// Fails with `ReferencesMissing` unless every secret and config that `spec` references exists with the given ID and

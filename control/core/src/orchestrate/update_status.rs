@@ -38,7 +38,7 @@ pub(super) fn begin_rollback(
     now: Timestamp,
 ) -> Option<UpdateStatus> {
     let update = status(store, service, UpdateState::RollbackStarted, &with_note(message, kept_policy), now)?;
-    Some(UpdateStatus { kept_policy: kept_policy && store.tracks_releases(), ..update })
+    Some(UpdateStatus { kept_policy, ..update })
 }
 
 /// Returns the status message `message`, followed by [`POLICY_KEPT`] if `kept_policy` is set.

@@ -86,7 +86,7 @@ pub(crate) fn is_suitable(node: &Node, spec: &TaskSpec) -> bool {
 }
 
 fn missing_runtime_feature(node: &Node, spec: &TaskSpec) -> Option<Feature> {
-    node.description.engine_labels.parsed().support.missing_feature(&spec.container.options)
+    node.description.engine.support.missing_feature(&spec.container.options)
 }
 
 fn is_supported(node: &Node, placement: &Placement) -> bool {

@@ -158,8 +158,7 @@ pub enum MountSource {
         #[n(1)]
         propagation: Propagation,
         /// Whether the node creates `path` as a directory if it does not exist. Otherwise, the task is rejected.
-        #[cbor(n(2), tag(60003), skip_if = "is_false")]
-        #[serde(default, skip_serializing_if = "mesh_encoding::is_default")]
+        #[n(2)]
         create: bool,
     },
     /// A volume, which is created on the node if it does not exist.
@@ -194,12 +193,6 @@ pub enum MountSource {
         #[n(1)]
         mode: Option<u32>,
     },
-}
-
-/// Returns whether a flag is unset. Unlike [`mesh_encoding::is_default`], this function also accepts the double
-/// reference that minicbor passes for a field of an enum variant.
-fn is_false(flag: &impl std::borrow::Borrow<bool>) -> bool {
-    !flag.borrow()
 }
 
 impl MountSource {

@@ -246,8 +246,7 @@ pub struct Resources {
     pub generic: BTreeMap<String, u64>,
     /// The generic resources that the task reserves by name, such as specific GPU UUIDs, keyed by kind. They are
     /// reserved in addition to the counts in `generic`.
-    #[cbor(n(4), tag(60002), skip_if = "mesh_encoding::is_default")]
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[cbor(n(4), skip_if = "mesh_encoding::is_default")]
     pub named: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -405,7 +404,7 @@ pub struct SpreadPreference {
     #[n(0)]
     pub descriptor: ConstraintKey,
     /// Whether the user wrote only the key of a node label, without `node.labels.`.
-    #[cbor(n(1), tag(60002), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(1), skip_if = "mesh_encoding::is_default")]
     pub is_bare_label: bool,
 }
 

@@ -11,14 +11,10 @@ use minicbor::{Decode, Encode};
 use super::Store;
 use crate::fair_log::{Entry, FairLog};
 use crate::time::Timestamp;
-use crate::version::ClusterVersion;
 
 /// Maximum number of records in the audit trail. A record counts once for every started KiB.
 pub const AUDIT_RECORDS_MAX: usize = 5000;
 const RECORD_BYTES: usize = 1024;
-
-/// The first cluster version at which the trail evicts by owner. All managers must evict the same records.
-const FAIR_EVICTION_VERSION: ClusterVersion = 3;
 
 /// The owner of a record: its user, and whether it describes a change instead of an access to data.
 type Owner = (Arc<str>, bool);
@@ -75,22 +71,15 @@ impl Store {
     }
 
     pub(super) fn append_audit(&mut self, record: AuditRecord) {
-        if self.cluster_version() >= FAIR_EVICTION_VERSION {
-            return self.audit.push(record.into_entry());
-        }
-        let sequence = self.audit.next_sequence();
-        self.audit.insert(sequence, record.into_entry());
-        self.audit.remove(sequence.saturating_sub(AUDIT_RECORDS_MAX as u64));
+        self.audit.push(record.into_entry());
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::object::Cluster;
     use crate::store::{Expect, Key, Transaction, Write};
     use crate::testing::VirtualCluster;
-    use crate::version::NeedsUpgrade;
 
     fn transaction(records: usize) -> Transaction {
         Transaction { at: Timestamp(1), writes: vec![Write::Audit(AuditRecord::default()); records] }
@@ -114,21 +103,15 @@ mod tests {
         let apply = |store: &mut Store, writes| {
             store.apply(store.index() + 1, &Transaction { at: Timestamp(1), writes }).unwrap();
         };
-        for (version, oldest) in [(2, [4, 5, 6]), (3, [1, 2, 6])] {
-            let mut store = VirtualCluster::new(1, 1).store;
-            let cluster = Cluster { version, ..Cluster::clone(store.cluster().unwrap()) };
-            apply(
-                &mut store,
-                vec![Write::update(cluster.into()), write("ann", "update"), write("bob", "exec")],
-            );
-            apply(&mut store, vec![write("ann", "exec"); AUDIT_RECORDS_MAX]);
-            let mut restored = Store::from_snapshot(&store.to_snapshot()).unwrap();
-            for store in [&mut store, &mut restored] {
-                apply(store, vec![write("bob", "remove")]);
-                let kept: Vec<_> = store.audit_after(0).map(|(sequence, _)| sequence).collect();
-                assert_eq!((kept.len(), &kept[..3]), (AUDIT_RECORDS_MAX, &oldest[..]));
-                assert_eq!(store.oldest_audit_record_of_dominant_user().unwrap().user, "ann");
-            }
+        let mut store = VirtualCluster::new(1, 1).store;
+        apply(&mut store, vec![write("ann", "update"), write("bob", "exec")]);
+        apply(&mut store, vec![write("ann", "exec"); AUDIT_RECORDS_MAX]);
+        let mut restored = Store::from_snapshot(&store.to_snapshot()).unwrap();
+        for store in [&mut store, &mut restored] {
+            apply(store, vec![write("bob", "remove")]);
+            let kept: Vec<_> = store.audit_after(0).map(|(sequence, _)| sequence).collect();
+            assert_eq!((kept.len(), &kept[..3]), (AUDIT_RECORDS_MAX, &[1, 2, 6][..]));
+            assert_eq!(store.oldest_audit_record_of_dominant_user().unwrap().user, "ann");
         }
     }
 
@@ -138,11 +121,5 @@ mod tests {
         conflicting.writes.push(Write::Delete { key: Key::Cluster, expect: Expect::Any });
         store.apply(1, &conflicting).unwrap_err();
         assert_eq!(store.audit_after(0).count(), 0);
-    }
-
-    #[test]
-    fn audit_records_require_cluster_version_two() {
-        let encoded = mesh_encoding::encode(&transaction(1));
-        assert_eq!(NeedsUpgrade::check(&encoded, 1), Err(NeedsUpgrade { required: 2, cluster: 1 }));
     }
 }

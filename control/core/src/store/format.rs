@@ -19,6 +19,12 @@ pub enum DecodeError {
         VersionRange::SUPPORTED
     )]
     Newer { required: ClusterVersion },
+    /// The snapshot is older than the first supported cluster version.
+    #[error(
+        "it was written by release 0.3.0 or earlier, which this meshd does not support; restore it with that release \
+         to read its contents"
+    )]
+    Obsolete,
     /// The data exceeds the maximum size.
     #[error("the data is too large ({bytes} bytes; the limit is {limit} bytes)")]
     TooLarge { bytes: usize, limit: usize },

@@ -9,9 +9,6 @@ use crate::label::PIN_DIRECTORIES;
 use crate::object::{AnonymousVolumes, DirectoryPin, LocalData, Service, Task};
 use crate::spec::{MountSource, ServiceMode, ServiceSpec, TaskSpec, UpdateOrder};
 
-/// Directories that usually hold sockets, devices or kernel interfaces instead of data.
-const SYSTEM_DIRECTORIES: [&str; 5] = ["/dev/", "/proc/", "/run/", "/sys/", "/var/run/"];
-
 const ANONYMOUS_LOSS: &str = "the next task starts with empty anonymous volumes; `meshctl volume ls --cluster` lists \
     the old ones. Use a named volume for data that must survive";
 
@@ -22,12 +19,6 @@ fn writable_binds(spec: &TaskSpec) -> impl Iterator<Item = (usize, &String)> {
         MountSource::Bind { path, .. } if !mount.read_only => Some((index, path)),
         _ => None,
     })
-}
-
-/// Returns the sources of the writable bind mounts that are likely to hold data.
-fn data_directories(spec: &TaskSpec) -> Vec<String> {
-    let paths = writable_binds(spec).map(|(_, path)| path.clone());
-    paths.filter(|path| !SYSTEM_DIRECTORIES.iter().any(|top| format!("{path}/").starts_with(top))).collect()
 }
 
 /// Returns whether `spec` has a writable bind mount of `path`.
@@ -41,27 +32,12 @@ impl Service {
         self.previous_spec.iter().any(|spec| writes_to(&spec.task, path))
     }
 
-    /// Returns whether directories pin the service's replicas. Returns `None` if the service predates pinning and no
-    /// user has decided.
-    fn pins_directories(&self) -> Option<bool> {
+    /// Returns whether directories pin the service's replicas.
+    fn pins_directories(&self) -> bool {
         let labels = self.spec.labels.parsed();
-        if labels.move_without_data || !matches!(self.spec.mode, ServiceMode::Replicated { .. }) {
-            return Some(false);
-        }
-        labels.pin_directories.or(self.directory_pins.as_ref().map(|_| true))
-    }
-
-    /// Returns a warning if the service may write to a node's directory, but is not pinned because of its age.
-    pub fn unpinned_directory_warning(&self) -> Option<String> {
-        let paths = data_directories(&self.spec.task);
-        (self.pins_directories().is_none() && !paths.is_empty()).then(|| {
-            format!(
-                "service {} writes to {} on its node, and its next task can start on a node without those files; set \
-                 the service label {PIN_DIRECTORIES}=on, or {PIN_DIRECTORIES}=off if every node has them",
-                self.spec.name,
-                paths.join(", ")
-            )
-        })
+        labels.pin_directories
+            && !labels.move_without_data
+            && matches!(self.spec.mode, ServiceMode::Replicated { .. })
     }
 }
 
@@ -70,24 +46,9 @@ impl Store {
     /// mounts one of its directories, so that a rollback finds the data.
     pub fn directory_pin(&self, task: &Task) -> Option<&DirectoryPin> {
         writable_binds(&task.spec).next()?;
-        let service = self.service(task.service).filter(|it| it.pins_directories() == Some(true))?;
-        let pin = service.directory_pins.as_ref()?.get(&task.slot)?;
+        let service = self.service(task.service).filter(|it| it.pins_directories())?;
+        let pin = service.directory_pins.get(&task.slot)?;
         pin.paths.iter().any(|path| writes_to(&task.spec, path) || service.had_directory(path)).then_some(pin)
-    }
-
-    /// Pins the running replicas of a service that predates pinning, once a user has asked for that. Their tasks may
-    /// not have reported their mounts, so every directory counts as local.
-    pub(crate) fn pin_running_replicas(&self, service: &mut Service) {
-        if service.directory_pins.is_some() || service.pins_directories() != Some(true) {
-            return;
-        }
-        let running = self.service_tasks(service.id).filter(|it| it.should_run() && it.running_at.is_some());
-        let pins = running.filter_map(|task| {
-            let paths = data_directories(&task.spec);
-            let node = task.node.filter(|_| !paths.is_empty())?;
-            Some((task.slot, DirectoryPin { node, hostname: self.hostname(node), paths }))
-        });
-        service.directory_pins = Some(pins.collect());
     }
 
     /// Returns the node to which directories pin `task`, unless that node has left the cluster.
@@ -102,8 +63,8 @@ impl Store {
         let local = writable_binds(&task.spec).filter(|(index, _)| reported & LocalData::bit(*index) != 0);
         let mut paths: Vec<_> = local.map(|(_, path)| path.clone()).collect();
         let node = task.node.filter(|_| !paths.is_empty() && task.should_run() && task.slot > 0)?;
-        let service = self.service(task.service).filter(|it| it.pins_directories().is_some())?;
-        let old = service.directory_pins.as_ref().and_then(|pins| pins.get(&task.slot));
+        let service = self.service(task.service)?;
+        let old = service.directory_pins.get(&task.slot);
         let earlier = old.iter().filter(|old| old.node == node).flat_map(|old| &old.paths);
         paths.extend(earlier.filter(|path| service.had_directory(path)).cloned());
         paths.sort_unstable();
@@ -114,7 +75,7 @@ impl Store {
             return None;
         }
         let mut service = Service::clone(service);
-        service.directory_pins.get_or_insert_default().insert(task.slot, pin);
+        service.directory_pins.insert(task.slot, pin);
         Some(service)
     }
 

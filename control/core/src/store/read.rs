@@ -7,22 +7,15 @@ use imbl::OrdMap;
 use ipnet::IpNet;
 
 use super::{ContentTable, Key, Object, Store};
-use crate::encryption::{ENCRYPTION_VERSION, Stage};
+use crate::encryption::Stage;
 use crate::id::{ConfigKind, NetworkId, NodeId, SecretKind, ServiceId, TaskId};
 use crate::label::ENCRYPTED;
-use crate::object::{
-    Cluster, EndpointId, GATEWAY_NETWORK, Network, Node, NodeState, RELEASE_VERSION, Service, Task,
-};
+use crate::object::{Cluster, EndpointId, GATEWAY_NETWORK, Network, Node, NodeState, Service, Task};
 use crate::port::{Port, Protocol};
 use crate::spec::RaftTicks;
 use crate::version::{ClusterVersion, VersionRange};
 
 impl Store {
-    /// Returns whether the cluster has reached [`RELEASE_VERSION`].
-    pub fn tracks_releases(&self) -> bool {
-        self.cluster_version() >= RELEASE_VERSION
-    }
-
     /// Returns the cluster's Raft timing, or the default if the store has no cluster yet.
     pub fn raft_ticks(&self) -> RaftTicks {
         self.cluster().map_or(RaftTicks::DEFAULT, |cluster| cluster.spec.raft_ticks)
@@ -59,8 +52,7 @@ impl Store {
         // The gateway's traffic is encrypted like that of a published port.
         is_encrypted(network)
             || (network == GATEWAY_NETWORK && self.ingress.is_some_and(is_encrypted))
-            || (self.cluster_version() >= ENCRYPTION_VERSION
-                && self.global_networks().any(|id| id == network)
+            || (self.global_networks().any(|id| id == network)
                 && task.endpoints.iter().any(|endpoint| is_encrypted(endpoint.network)))
     }
 

@@ -14,6 +14,16 @@ use crate::content::{Config, Secret};
 use crate::id::{NetworkId, ServiceId};
 use crate::object::{Certificate, Cluster, Network, Node, Service, Task, Volume, VolumeSet};
 use crate::spec::TaskSpec;
+use crate::version::{ClusterVersion, FIRST_VERSION};
+
+/// Returns whether `snapshot` is older than the first supported cluster version. Decodes only that version.
+fn is_obsolete(snapshot: &[u8]) -> bool {
+    #[derive(Decode)]
+    struct ClusterField(#[n(2)] VersionField);
+    #[derive(Decode)]
+    struct VersionField(#[n(11)] ClusterVersion);
+    mesh_encoding::decode(snapshot).is_ok_and(|ClusterField(VersionField(version))| version < FIRST_VERSION)
+}
 
 /// The body of a snapshot. Objects come before the objects that refer to them.
 #[derive(Encode, Decode)]
@@ -42,11 +52,11 @@ struct SnapshotBody {
     kept: Vec<KeptAddress>,
     #[cbor(n(11), with = "mesh_encoding::foreign")]
     volume_sets: Vec<Arc<VolumeSet>>,
-    #[cbor(n(12), tag(60002), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(12), skip_if = "mesh_encoding::is_default")]
     audit: Vec<(u64, AuditRecord)>,
-    #[cbor(n(13), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(13), skip_if = "mesh_encoding::is_default")]
     volumes: Vec<Volume>,
-    #[cbor(n(14), tag(60003), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(14), skip_if = "mesh_encoding::is_default")]
     certificates: Vec<Certificate>,
 }
 
@@ -107,10 +117,11 @@ impl Store {
 
     /// Decodes a snapshot and rebuilds the indexes.
     ///
-    /// Fails if the snapshot needs a newer meshd, the data is corrupt, a uniqueness check fails or the digest does not
+    /// Fails if the snapshot needs another meshd, the data is corrupt, a uniqueness check fails or the digest does not
     /// match.
     pub fn from_snapshot(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let contents: SnapshotBody = format::decode(bytes, SNAPSHOT_MAX)?;
+        let contents: SnapshotBody = format::decode(bytes, SNAPSHOT_MAX)
+            .map_err(|error| if is_obsolete(bytes) { DecodeError::Obsolete } else { error })?;
         let (cluster, digest) = (contents.cluster.clone(), contents.digest);
         let mut store = Self { cluster: cluster.clone(), ..Self::default() };
         store.fill(contents)?;

@@ -49,7 +49,7 @@ pub enum Write {
         expect: Expect,
     },
     /// Appends a record to the audit trail.
-    #[cbor(n(2), tag(60002))]
+    #[n(2)]
     Audit(#[n(0)] AuditRecord),
 }
 
@@ -86,9 +86,9 @@ pub enum Object {
     Config(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Config>),
     #[n(7)]
     VolumeSet(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<VolumeSet>),
-    #[cbor(n(8), tag(60003))]
+    #[n(8)]
     Volume(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Volume>),
-    #[cbor(n(9), tag(60003))]
+    #[n(9)]
     Certificate(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Certificate>),
 }
 
@@ -111,9 +111,9 @@ pub enum Key {
     Config(#[n(0)] ConfigId),
     #[n(7)]
     VolumeSet(#[n(0)] VolumeSetId),
-    #[cbor(n(8), tag(60003))]
+    #[n(8)]
     Volume(#[n(0)] VolumeKey),
-    #[cbor(n(9), tag(60003))]
+    #[n(9)]
     Certificate(#[n(0)] CertificateKey),
 }
 

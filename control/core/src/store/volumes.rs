@@ -14,8 +14,8 @@ use super::Store;
 use crate::id::{Entropy, Id, NodeId, ServiceId, VolumeSetId};
 use crate::label::VolumeScope;
 use crate::object::{
-    CopyState, MovePhase, Node, NodeState, Service, Task, TaskState, VOLUME_IDENTITY_VERSION, Volume,
-    VolumeCopy, VolumeMove, VolumeSet,
+    CopyState, MovePhase, Node, NodeState, Service, Task, TaskState, Volume, VolumeCopy, VolumeMove,
+    VolumeSet,
 };
 use crate::spec::{Availability, Role, TaskSpec};
 
@@ -68,15 +68,9 @@ impl Store {
         self.volume(name).filter(|volume| volume.scope == VolumeScope::Cluster)
     }
 
-    /// Returns whether the cluster version allows records of volumes.
-    pub fn tracks_volumes(&self) -> bool {
-        self.cluster_version() >= VOLUME_IDENTITY_VERSION
-    }
-
     /// Returns whether the volume `name` has cluster scope, or may get it when the leader creates its record.
     pub(crate) fn has_cluster_scope(&self, name: &str) -> bool {
-        self.tracks_volumes()
-            && Volume::is_valid_name(name)
+        Volume::is_valid_name(name)
             && self.volume(name).is_none_or(|volume| volume.scope == VolumeScope::Cluster)
     }
 
@@ -230,7 +224,7 @@ impl Store {
             phase: MovePhase::Copying,
             is_requested,
             percent: 0,
-            healthy: self.tracks_volumes().then(|| healthy.map(|task| (task.service, task.slot)).collect()),
+            healthy: healthy.map(|task| (task.service, task.slot)).collect(),
             is_return: false,
         };
         VolumeSet { transfer: Some(transfer), error: None, ..set.clone() }

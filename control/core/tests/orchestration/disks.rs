@@ -13,7 +13,6 @@ use mesh_core::object::{CopyState, NodeState, TaskState};
 use mesh_core::spec::{Availability, Mount, ServiceMode, ServiceSpec};
 use mesh_core::store::{Store, Transaction};
 use mesh_core::testing::{Behaviour, VirtualCluster, init_request, join_request, service_spec, volume};
-use mesh_core::version::ClusterVersion;
 
 const NODES: u32 = 4;
 const STEPS: u32 = 30;
@@ -44,14 +43,14 @@ struct Scenario {
     lives: BTreeMap<String, u32>,
     /// The volumes that were created or given up between a backup and its restore.
     forgotten: BTreeSet<String>,
+    /// The labels that are `on` for every service.
+    switches: &'static [&'static str],
     verbose: bool,
 }
 
-/// Runs the scenario `seed` in a cluster whose nodes support at most `version`. Panics if a rule is violated.
-pub fn run(seed: u64, version: ClusterVersion, verbose: bool) {
-    let mut init = init_request();
-    init.node.description.versions.max = version;
-    let mut cluster = VirtualCluster::with(init, NODES, seed);
+/// Runs the scenario `seed` with the service labels `switches` turned on. Panics if a rule is violated.
+pub fn run(seed: u64, switches: &'static [&'static str], verbose: bool) {
+    let mut cluster = VirtualCluster::with(init_request(), NODES, seed);
     cluster.moves_volumes = true;
     let machines = (1..=NODES).map(|number| NodeId::from_bits(number.into())).collect();
     let (acknowledged, given_up, lives, forgotten) = Default::default();
@@ -65,6 +64,7 @@ pub fn run(seed: u64, version: ClusterVersion, verbose: bool) {
         backup: None,
         lives,
         forgotten,
+        switches,
         verbose,
     };
     for _ in 0..STEPS {
@@ -130,7 +130,8 @@ impl Scenario {
     }
 
     fn deploy(&mut self, (name, volumes, mode): (&str, &[&str], ServiceMode)) -> Result<(), Refusal> {
-        let mut spec = ServiceSpec { mode, ..service_spec(name, 1) };
+        let labels = self.switches.iter().map(|key| ((*key).to_owned(), "on".to_owned())).collect();
+        let mut spec = ServiceSpec { labels, mode, ..service_spec(name, 1) };
         let mount = |name: &&str| Mount { target: format!("/{}", name.len()), ..volume(name) };
         spec.task.container.options.mounts = volumes.iter().map(mount).collect();
         spec.task.restart.delay = Duration::from_secs(1);

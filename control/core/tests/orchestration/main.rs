@@ -44,13 +44,12 @@ fn random_scenarios_preserve_invariants() {
 
 #[test]
 fn tasks_never_start_without_acknowledged_writes() {
-    let version = mesh_core::version::VersionRange::SUPPORTED.max;
     if let Some(seed) = from_environment("SEED") {
-        return disks::run(seed, version, true);
+        return disks::run(seed, &[], true);
     }
     let default = if std::env::var_os("MESH_LONG").is_some() { 10_000 } else { SEEDS };
     let seeds = from_environment("SEEDS").unwrap_or(default);
-    let broken = broken(seeds, |seed| disks::run(seed, version, false));
+    let broken = broken(seeds, |seed| disks::run(seed, &[], false));
     assert!(broken.is_empty(), "{}replay one with SEED=k: {broken:#?}", count(&broken, seeds));
 }
 
@@ -65,10 +64,10 @@ fn year_of_schedules_repeats_and_hides_no_run() {
     assert!(broken.is_empty(), "{}replay one with SEED=k: {broken:#?}", count(&broken, seeds));
 }
 
-/// At cluster version 2, volumes have no identity and follow their slots.
+/// Checks the scenarios themselves, with services that are allowed to leave their data behind.
 #[test]
-fn disk_scenarios_detect_placement_by_slot() {
-    let broken = broken(10, |seed| disks::run(seed, 2, false));
+fn disk_scenarios_detect_lost_writes() {
+    let broken = broken(10, |seed| disks::run(seed, &[mesh_core::label::MOVE_WITHOUT_DATA], false));
     assert!(broken.values().any(|message| message.contains("instead of write")), "{broken:#?}");
 }
 

@@ -27,15 +27,12 @@ const SETTINGS: &str = "
 
 In an environment variable, separate the values of a repeatable setting with commas.";
 
-/// A removed setting. meshd accepts it with a warning, and the documentation omits it.
-const REMOVED: &str = "socket-lb";
-
 /// Returns the valid keys of the configuration file. They are extracted from the error that serde reports for an
 /// unknown key.
 fn file_keys() -> BTreeSet<String> {
     let error = toml::from_str::<ConfigFile>("unknown = 0").unwrap_err();
     let (_, keys) = error.message().split_once("expected one of").unwrap();
-    keys.split('`').skip(1).step_by(2).filter(|key| *key != REMOVED).map(str::to_owned).collect()
+    keys.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
 /// Splits the help text of a flag into the description and the value from its `[default: …]` note.
@@ -75,10 +72,7 @@ fn meshd_reference_page_is_current() {
     command.build();
     let mut keys = file_keys();
     let (mut rows, mut sections) = (Vec::new(), Vec::new());
-    for arg in command
-        .get_arguments()
-        .filter(|arg| arg.get_action().takes_values() && arg.get_long() != Some(REMOVED))
-    {
+    for arg in command.get_arguments().filter(|arg| arg.get_action().takes_values()) {
         let flag = arg.get_long().unwrap();
         let variable = arg.get_env().map(|name| format!("`{}`", name.display())).unwrap_or_default();
         let key = keys.take(&arg.get_id().as_str().replace('_', "-")).map(|key| format!("`{key}`"));

@@ -244,8 +244,8 @@ impl ObserveBackend for Daemon {
             .problems
             .extend(unrestored.iter().map(|error| format!("cannot restore a host setting: {error}")));
         report.problems.extend(mesh_process::limits::recent().iter().map(ToString::to_string));
-        let labels = self.inner.config.describer.engine_labels();
-        report.problems.extend(labels.parsed().gateway.iter().flat_map(GatewayStatus::findings));
+        let gateway = self.inner.config.describer.engine().gateway;
+        report.problems.extend(gateway.iter().flat_map(GatewayStatus::findings));
         match proxy {
             Ok(advice) => report.advice.extend(advice.into_iter().chain(bypasses)),
             Err(problem) => report.problems.push(problem),
@@ -305,7 +305,7 @@ fn store(daemon: &Daemon) -> Option<Store> {
 
 /// Returns the stage of cluster-wide encryption that this node has applied.
 fn encryption_stage(daemon: &Daemon) -> Stage {
-    daemon.inner.config.describer.engine_labels().parsed().encryption_stage.unwrap_or_default()
+    daemon.inner.config.describer.engine().encryption_stage.unwrap_or_default()
 }
 
 fn dataplane_error(error: &dyn std::error::Error) -> ApiError {

@@ -73,7 +73,7 @@ pub fn first_membership(
         raft_id: Some(FIRST_MANAGER),
         listen_addr: addresses.listen,
         advertise_addr: addresses.advertise,
-        advertise_port: Some(addresses.advertise_port),
+        advertise_port: addresses.advertise_port,
         data_path_addr: addresses.data_path,
         address_origins: addresses.origins.clone(),
         managers: vec![SocketAddr::new(addresses.advertise, addresses.advertise_port)],

@@ -65,7 +65,7 @@ impl Daemon {
         let proxy = member.as_ref().map(|member| member.request_proxy().health());
         NodeMetrics {
             request_proxy: proxy.and_then(|health| Some((health.is_up?, health.failures))),
-            gateway: config.describer.engine_labels().parsed().gateway.clone(),
+            gateway: config.describer.engine().gateway,
             disk: self.disk_space(),
             backed_up_at: backups.map(|backups| backups.newest()),
             is_active: node.state == LocalState::Active,

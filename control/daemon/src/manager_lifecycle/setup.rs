@@ -7,11 +7,10 @@ use std::sync::Arc;
 
 use mesh_core::id::Entropy;
 use mesh_core::port::Protocol;
-use mesh_core::version::ClusterVersion;
 use mesh_identity::files::{FileError, create_private_dir};
 use mesh_manager::transport::{LocalManager, PeerTransport};
 use mesh_raft::RaftConfig;
-use mesh_raft::disk::{Encryption, Format};
+use mesh_raft::disk::Encryption;
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::priority;
 use mesh_runtime::sockets::{Listener, PortHolder, listeners};
@@ -34,7 +33,6 @@ pub fn raft_config(
     state: &StateDir,
     keys: &Keys,
     own: LocalManager,
-    cluster_version: ClusterVersion,
 ) -> Result<(RaftConfig, PeerTransport), DaemonError> {
     let dir = state.raft();
     create_private_dir(&dir).map_err(|source| FileError::Access { path: dir.clone(), source })?;
@@ -43,7 +41,6 @@ pub fn raft_config(
     let config = RaftConfig {
         addrs: BTreeMap::from([(own.raft_id, own.addr)]),
         transport: Arc::new(transport.clone()),
-        format: Format::for_cluster(cluster_version),
         encryption: Encryption::Encrypted(keys.open_state_keys()?),
         on_thread_start: priority::raise_current_thread,
         ..RaftConfig::new(state.raft_file(), own.raft_id, seed)

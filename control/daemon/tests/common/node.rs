@@ -92,7 +92,7 @@ impl Node {
             raft_id: Some(manager_lifecycle::FIRST_MANAGER),
             listen_addr: addr,
             advertise_addr: addr.ip(),
-            advertise_port: Some(addr.port()),
+            advertise_port: addr.port(),
             data_path_addr: [192, 0, 2, 11].into(),
             address_origins: Origins::default(),
             managers: vec![addr],
@@ -102,8 +102,7 @@ impl Node {
             cluster_version: VersionRange::SUPPORTED.min,
         };
         let own = LocalManager { raft_id: manager_lifecycle::FIRST_MANAGER, addr };
-        let (mut config, transport) =
-            manager_lifecycle::raft_config(&state, &keys, own, membership.cluster_version).unwrap();
+        let (mut config, transport) = manager_lifecycle::raft_config(&state, &keys, own).unwrap();
         config.replica.raft = raft_parameters();
         let raft = Raft::bootstrap(config, first(&authority, cluster, node, addr)).await.unwrap();
         state.save(&membership).unwrap();
@@ -400,7 +399,7 @@ impl Stopped {
         let free = TcpListener::bind(own_loopback(0)).await.unwrap();
         let addr = free.local_addr().unwrap();
         let membership = state.load().unwrap().unwrap();
-        let moved = Membership { listen_addr: addr, advertise_port: Some(addr.port()), ..membership };
+        let moved = Membership { listen_addr: addr, advertise_port: addr.port(), ..membership };
         state.save(&moved).unwrap();
         addr
     }

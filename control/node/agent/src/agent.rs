@@ -182,7 +182,7 @@ impl Agent {
             Event::GetDigest(reply) => drop(reply.send(self.assignment_digest())),
             Event::GetRetention(reply) => {
                 let limit = self.set.settings.task_history_limit;
-                drop(reply.send(limit.map(|limit| (self.set.names.clone(), limit))));
+                drop(reply.send((self.version > 0).then(|| (self.set.names.clone(), limit))));
             }
             Event::Runtime(RuntimeEvent::Exited { task, code }) => self.exited(task, code),
             Event::Runtime(RuntimeEvent::Gone { task }) => self.gone(task),

@@ -74,7 +74,7 @@ pub enum Event {
     /// A request for the version and digest of the agent's assignments. The reply is `None` before the first update.
     GetDigest(oneshot::Sender<Option<AssignmentDigest>>),
     /// A request for what decides the lifetime of anonymous volumes: the existing services, and the length of a task
-    /// history. The reply is `None` before cluster version 3.
+    /// history. The reply is `None` before the first update.
     GetRetention(oneshot::Sender<Option<(Arc<ClusterNames>, u64)>>),
     /// The network reconciler has applied one version (`generation`) of the node's desired network state. Some parts
     /// may have failed.

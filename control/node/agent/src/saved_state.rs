@@ -87,7 +87,7 @@ pub struct SavedTask {
     #[n(3)]
     pub drains_until: Option<Timestamp>,
     /// The network policy that protects the task after its service has been removed.
-    #[cbor(n(4), tag(60002), skip_if = "mesh_encoding::is_default")]
+    #[cbor(n(4), skip_if = "mesh_encoding::is_default")]
     pub last_policy: Option<mesh_policy::Policy>,
 }
 

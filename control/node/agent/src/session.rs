@@ -259,5 +259,5 @@ impl DigestClient {
 }
 
 async fn describe_node(describer: Describer) -> NodeDescription {
-    tokio::task::spawn_blocking(move || describer.describe_for_session()).await.unwrap_or_default()
+    tokio::task::spawn_blocking(move || describer.describe()).await.unwrap_or_default()
 }

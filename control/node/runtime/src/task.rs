@@ -86,11 +86,9 @@ pub struct TaskLaunch {
     /// The settings of a container that belongs to no service (`docker run`). `None` for a service's task.
     pub standalone: Option<Standalone>,
     /// The stamps that the copies of the task's cluster-scoped volumes must have, by volume name.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub stamps: BTreeMap<String, Stamp>,
     /// The task whose anonymous volumes this task mounts, which is usually the task itself. `None` for a standalone
-    /// container and before cluster version 3. The volumes are then removed with the container.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// container, whose anonymous volumes are removed with it.
     pub volume_creator: Option<TaskId>,
     /// Secrets and configs. They are never serialized, so they do not appear in task records.
     #[serde(skip)]
@@ -108,7 +106,6 @@ pub struct Standalone {
     /// The initial size of the container's terminal, if the client has specified it.
     pub terminal_size: Option<TerminalSize>,
     /// The task whose namespaces the runtime lets the container join, if this is a debug container.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub debugs: Option<DebugTarget>,
 }
 
@@ -184,7 +181,6 @@ pub struct PreparedTask {
     pub container_id: String,
     /// The task's effective health check, if it has one.
     pub health: Option<HealthCheck>,
-    #[serde(default, skip_serializing_if = "mesh_encoding::is_default")]
     pub local_data: LocalData,
 }
 

@@ -296,7 +296,6 @@ async fn incompatible_server_is_stopped_and_replaced() {
     let listener = tokio::net::UnixListener::bind(&fixture.launch.location.control).unwrap();
     let identity = Identity {
         protocol: 77,
-        pid: 1,
         listen: "127.0.0.9:1".parse().unwrap(),
         netns: 0,
         executable: (0, 0),

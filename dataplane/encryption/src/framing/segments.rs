@@ -188,7 +188,7 @@ mod tests {
         let whole = frame(u32::MAX, CWR | FIN | PSH, &data);
         let receive = |order: &[usize]| {
             let (mut messages, mut frames, mut decoder) = (Vec::new(), Vec::new(), Decoder::default());
-            Encoder::default().split(&whole, 1500, false, |message| messages.push(message.to_vec()));
+            Encoder::default().split(&whole, 1500, |message| messages.push(message.to_vec()));
             for index in order {
                 decoder.add(&mut messages[*index], |frame| frames.push(frame.to_vec()));
             }

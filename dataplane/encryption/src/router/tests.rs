@@ -37,10 +37,7 @@ impl Network {
         let key = |node: u8| PrivateKey::new([node + 1; 32]);
         let peer = |peer| {
             let candidates = Vec::from_iter((peer == 0).then_some(self.addresses[0].ip()));
-            (
-                number(peer),
-                PeerSettings { keys: vec![key(peer).public()], mtu: 1500, is_legacy: false, candidates },
-            )
+            (number(peer), PeerSettings { keys: vec![key(peer).public()], mtu: 1500, candidates })
         };
         let settings = Settings {
             keys: vec![key(node)],

@@ -59,9 +59,6 @@ impl<H: Helper> Standby<H> {
     }
 
     async fn send(&mut self, helper: &H, table: &Arc<H::Table>) -> Result<(), Error> {
-        if !H::needs_standby(table) {
-            return dismiss(&helper.location().control).await.map(|()| *self = Self::new());
-        }
         let is_usable = self.process.as_mut().is_some_and(|(child, _, location)| {
             location == helper.location() && matches!(child.try_wait(), Ok(None))
         });

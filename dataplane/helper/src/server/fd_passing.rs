@@ -11,7 +11,7 @@ use rustix::net::{
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 
-/// Number of descriptors that are passed. The DNS server of release 0.2.0 accepts no other number.
+/// Number of descriptors that are passed.
 pub const COUNT: usize = 2;
 
 /// Sends the sockets as ancillary data attached to one dummy byte.

@@ -18,12 +18,12 @@
 //! struct Spec {
 //!     #[n(0)]
 //!     replicas: u32,
-//!     #[cbor(n(1), tag(60002), skip_if = "mesh_encoding::is_default")]
+//!     #[cbor(n(1), tag(60005), skip_if = "mesh_encoding::is_default")]
 //!     priority: u32,
 //! }
 //!
 //! let version = |priority| mesh_encoding::required_version(&mesh_encoding::encode(&Spec { replicas: 3, priority }));
-//! assert_eq!((version(0), version(5)), (Ok(1), Ok(2)));
+//! assert_eq!((version(0), version(5)), (Ok(4), Ok(5)));
 //! ```
 
 pub mod foreign;
@@ -34,8 +34,8 @@ use minicbor::data::Type;
 use minicbor::encode::Write;
 use minicbor::{Decode, Decoder, Encode};
 
-/// The cluster version that an encoded value requires if it contains no version tag.
-pub const FIRST_VERSION: u16 = 1;
+/// The first supported cluster version. An encoded value requires this version if it contains no version tag.
+pub const FIRST_VERSION: u16 = 4;
 
 /// Base of the CBOR tags that mark cluster versions: version N has the tag `VERSION_TAG_BASE + N`. IANA has not
 /// assigned these tags.
@@ -149,9 +149,9 @@ mod tests {
         name: String,
         #[n(1)]
         limit: Option<u32>,
-        #[cbor(n(2), tag(60002), skip_if = "is_default")]
+        #[cbor(n(2), tag(60005), skip_if = "is_default")]
         priority: u32,
-        #[cbor(n(3), tag(60003))]
+        #[cbor(n(3), tag(60006))]
         mode: Option<Mode>,
     }
 
@@ -159,7 +159,7 @@ mod tests {
     enum Mode {
         #[n(0)]
         Plain,
-        #[cbor(n(1), tag(60004))]
+        #[cbor(n(1), tag(60007))]
         Strict,
     }
 
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn newest_field_in_use_determines_required_version() {
         for (priority, mode, version) in
-            [(0, None, 1), (7, None, 2), (0, Some(Mode::Plain), 3), (7, Some(Mode::Strict), 4)]
+            [(0, None, 4), (7, None, 5), (0, Some(Mode::Plain), 6), (7, Some(Mode::Strict), 7)]
         {
             let new = New { priority, mode, ..New::default() };
             let bytes = encode(&[&new]);
@@ -186,9 +186,9 @@ mod tests {
 
     #[test]
     fn required_version_ignores_data_that_resembles_a_version_tag() {
-        let tag = minicbor::bytes::ByteVec::from(vec![0xd9, 0xea, 0x62]);
-        assert_eq!(required_version(&tag), Ok(2));
-        assert_eq!(required_version(&encode(&(tag, 60_002))), Ok(1));
+        let tag = minicbor::bytes::ByteVec::from(vec![0xd9, 0xea, 0x65]);
+        assert_eq!(required_version(&tag), Ok(5));
+        assert_eq!(required_version(&encode(&(tag, 60_005))), Ok(4));
     }
 
     #[test]

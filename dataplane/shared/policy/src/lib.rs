@@ -171,7 +171,7 @@ pub enum Peer {
     #[n(4)]
     Subdomains(#[n(0)] String),
     /// The addresses in [`public_subnets`]. The service may also resolve every name.
-    #[cbor(n(5), tag(60003))]
+    #[n(5)]
     Internet,
 }
 

@@ -71,7 +71,6 @@ pub struct EdgeReport {
     /// Whether the edge has ever carried a measured request.
     pub is_http: bool,
     /// Number of seconds since the edge last had traffic, if known.
-    #[serde(default)]
     pub idle_secs: Option<u64>,
 }
 
@@ -82,7 +81,6 @@ pub struct VersionReport {
     /// The spec version of the target's tasks.
     pub version: u64,
     /// See [`Sample::client`].
-    #[serde(default)]
     pub client: u64,
     pub counts: Counts,
 }

@@ -44,7 +44,7 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<Json<Vec<Certificate>
 
 /// Handles `GET /mesh/v1/certificate-authority`.
 ///
-/// Returns the `InternalAuthority`, which is created on first use. Requires cluster version 3.
+/// Returns the `InternalAuthority`, which is created on first use.
 pub async fn authority(State(api): State<ClusterApi>) -> Result<Json<InternalAuthority>, ApiError> {
     match https_certificates::authority(api.cluster.manager()?.as_ref()).await {
         Ok(keys) => Ok(Json(InternalAuthority { root_certificate: keys.root })),

@@ -132,11 +132,6 @@ pub async fn update(
         let mut spec = before.clone();
         cluster::change(&mut spec, &wanted)?;
         let rotates = spec.force_rotate != before.force_rotate;
-        if found.version < 2 {
-            // Reset the `ForceRotate` counter, which cluster version 1 cannot store. At that version, every nonzero
-            // value therefore starts a CA rotation.
-            spec.force_rotate = 0;
-        }
         if unlock_key && !spec.autolock {
             let reason = "cannot rotate because autolock is not turned on";
             return Err(ApiError::field("rotateManagerUnlockKey", reason));

@@ -9,9 +9,7 @@ use axum::http::StatusCode;
 use mesh_api::user::{User as WireUser, UserCreate, UserCreated};
 use mesh_convert::{service, time_text};
 use mesh_core::command::{add_user, remove_user};
-use mesh_core::object::Cluster;
-use mesh_core::store::Store;
-use mesh_core::user::{User, UserRole, Users};
+use mesh_core::user::{User, UserRole};
 use mesh_identity::{IdentityError, UserAuthority};
 use mesh_rpc::clock::now;
 
@@ -43,7 +41,7 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<JsonResponse<Vec<Wire
 /// Handles `POST /mesh/v1/users`.
 ///
 /// Adds a user and returns a `UserCreated`. The body is a `UserCreate`. Adding the first user also creates the
-/// certificate authority for users. Requires cluster version 2.
+/// certificate authority for users.
 pub async fn add(
     State(api): State<ClusterApi>,
     Json(request): Json<UserCreate>,
@@ -74,15 +72,6 @@ pub async fn add(
         Ok((created, add_user(store, users, name.clone(), user)?))
     });
     Ok((StatusCode::CREATED, JsonResponse(created.await?)))
-}
-
-/// Encodes the cluster object with its `users` field set, so that `forward.rs` can check whether the cluster version
-/// supports users.
-pub fn encode_cluster(_body: &[u8], store: &Store) -> Option<Vec<u8>> {
-    Some(mesh_encoding::encode(&Cluster {
-        users: Some(Users::default()),
-        ..Cluster::clone(store.cluster()?)
-    }))
 }
 
 /// Handles `DELETE /mesh/v1/users/{name}`.

@@ -12,7 +12,6 @@ use axum::http::HeaderValue;
 use axum::response::Response;
 use mesh_api::percent_encode;
 use mesh_core::store::{AuditRecord, Store, Transaction, Write};
-use mesh_core::version::ClusterVersion;
 use mesh_process::limits::Resource;
 
 use super::ClusterBackend;
@@ -20,9 +19,6 @@ use crate::http::next::Next;
 
 /// The header that names a request's client as `USER@NODE`. Any value that the client has sent is replaced.
 pub const CALLER_HEADER: &str = "mesh-caller";
-
-/// The first cluster version whose store has an audit trail.
-const AUDIT_VERSION: ClusterVersion = 2;
 
 /// The age below which the eviction of a record is reported. Evicting older records is routine.
 const RECENT: Duration = Duration::from_hours(1);
@@ -70,12 +66,8 @@ pub fn with_current_caller<F: Future>(work: F) -> impl Future<Output = F::Output
     CALLER.scope(CALLER.try_with(Clone::clone).unwrap_or_default(), work)
 }
 
-/// Appends audit records to `transaction` that describe its changes to `store`. Does nothing if the cluster version is
-/// below `AUDIT_VERSION`.
+/// Appends audit records to `transaction` that describe its changes to `store`.
 pub fn add_records(store: &Store, transaction: &mut Transaction) {
-    if store.cluster_version() < AUDIT_VERSION {
-        return;
-    }
     let records = mesh_convert::audit::records(store, transaction);
     transaction.writes.extend(records.into_iter().map(attributed));
     let oldest = store.oldest_audit_record_of_dominant_user();

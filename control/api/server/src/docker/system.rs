@@ -156,7 +156,7 @@ fn managers(store: &Store) -> u64 {
 }
 
 fn describe(node: &NodeInfo, described: &NodeDescription, store: Option<&Store>) -> SystemInfo {
-    let runtime = described.engine_labels.parsed().runtime.as_deref().unwrap_or("native");
+    let runtime = described.engine.runtime.as_deref().unwrap_or("native");
     SystemInfo {
         id: node.node.map(|id| id.to_string()).unwrap_or_default(),
         plugins: Plugins { network: vec!["overlay".to_owned()], ..Plugins::default() },
@@ -174,7 +174,7 @@ fn describe(node: &NodeInfo, described: &NodeDescription, store: Option<&Store>)
         ncpu: described.resources.nano_cpus / 1_000_000_000,
         mem_total: described.resources.memory_bytes,
         name: described.hostname.clone(),
-        labels: described.engine_labels.iter().map(|(key, value)| format!("{key}={value}")).collect(),
+        labels: described.engine.labels().iter().map(|(key, value)| format!("{key}={value}")).collect(),
         server_version: VERSION.to_owned(),
         runtimes: [(runtime.to_owned(), serde_json::json!({}))].into(),
         default_runtime: runtime.to_owned(),

@@ -13,8 +13,8 @@ use futures_util::{StreamExt, stream};
 use mesh_api::mesh::{Diagnostics, PathRoute, PeerPath};
 use mesh_core::encryption::{Stage, is_public};
 use mesh_core::label_findings::LabelFindings;
+use mesh_core::object::Task;
 use mesh_core::object::{Node, NodeDescription, NodeState};
-use mesh_core::object::{Task, VOLUME_IDENTITY_VERSION};
 use mesh_core::policy;
 use mesh_core::port::Protocol;
 use mesh_core::store::Store;
@@ -177,15 +177,10 @@ async fn gather(cluster: impl Cluster) -> Vec<Diagnostics> {
         let blocked = store.blocked_volumes().into_iter();
         report.problems.extend(blocked.map(|(name, obstacle)| store.describe_obstacle(name, obstacle)));
         report.advice.extend(store.volumes().filter_map(|volume| store.split_volume_warning(volume)));
-        if store.cluster_version() >= VOLUME_IDENTITY_VERSION {
-            report.advice.extend(store.services().filter_map(|service| service.unpinned_directory_warning()));
-        }
         let pinned =
             |task: &Task| Some(format!("task {}: {}", task.slot_name(), store.describe_directory_pin(task)?));
         report.problems.extend(store.tasks().filter_map(|task| pinned(task)));
-        let labels = LabelFindings::of(&store);
-        report.problems.extend(labels.invalid);
-        report.advice.extend(labels.retired);
+        report.problems.extend(LabelFindings::of(&store).invalid);
         report.problems.extend(mesh_core::routes::no_gateway_warning(&store).map(str::to_owned));
         report.problems.extend(certificate_problems(&store));
     }

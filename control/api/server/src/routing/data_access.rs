@@ -13,7 +13,6 @@ use axum::http::{self, HeaderValue, StatusCode};
 use axum::response::Response;
 use mesh_api::percent_encode;
 use mesh_core::store::{AuditRecord, Transaction};
-use mesh_core::version::ClusterVersion;
 use mesh_manager::forward::Forwarded;
 use mesh_rpc::clock::now;
 use tokio::time::{Instant, timeout};
@@ -28,9 +27,6 @@ use crate::http::next::Next;
 
 /// The path at which the leader accepts records. It is not in the route table, so only managers can call it.
 pub const RECORD_PATH: &str = "/audit-record";
-
-/// The first cluster version at which every leader serves [`RECORD_PATH`].
-const DATA_ACCESS_VERSION: ClusterVersion = 3;
 
 /// Maximum time for which a request waits for its record. The attempt to commit the record continues afterwards.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
@@ -101,7 +97,7 @@ fn object_name(kind: &str, request: &Request) -> String {
 /// Records the access that `uri` describes, and logs a failure. Does nothing unless this node is a manager. Returns
 /// whether the record was committed in time.
 async fn record(api: Api, uri: String, caller: Option<HeaderValue>) -> bool {
-    if !api.cluster.manager().is_ok_and(|manager| manager.store().cluster_version() >= DATA_ACCESS_VERSION) {
+    if api.cluster.manager().is_err() {
         return false;
     }
     let sending = change::detach(async move {

@@ -218,7 +218,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(POST, "/mesh/v1/services/{id}/run", services::run, Leader).repeatable_if(|_| false),
     Route::new(GET, "/mesh/v1/users", users::list, Leader),
     // Never retry this request. If the first attempt succeeded, a retry could not return the issued certificate.
-    Route::new(POST, "/mesh/v1/users", users::add, Leader).repeatable_if(|_| false).versioned(users::encode_cluster),
+    Route::new(POST, "/mesh/v1/users", users::add, Leader).repeatable_if(|_| false),
     Route::new(DELETE, "/mesh/v1/users/{name}", users::remove, Leader),
     Route::new(GET, "/mesh/v1/certificates", certificates::list, Leader).open_to(Viewer),
     Route::new(POST, "/mesh/v1/certificates/{host}/renew", certificates::renew, Leader).repeatable_if(|_| false),

@@ -1,9 +1,5 @@
 //! Tests of requests and response fields that Swarm's clients rely on. `tests/compat` compares them with a real Swarm.
 
-use mesh_core::object::Cluster;
-use mesh_core::store::{Transaction, Write};
-use mesh_core::version::NeedsUpgrade;
-use mesh_raft::StoreAccess;
 use serde_json::{Value, json};
 
 use super::fake_daemon::{Client, Membership};
@@ -14,15 +10,6 @@ fn spec(fields: Value, mut template: Value) -> String {
     template["ContainerSpec"] = json!({"Image": "app:1", "Env": ["UNSET"]});
     (spec["Name"], spec["TaskTemplate"]) = (json!("web"), template);
     spec.to_string()
-}
-
-/// Returns a client for a cluster that has not been finalized since its upgrade from 0.2.0.
-fn at_cluster_version_1() -> Client {
-    let client = Client::manager();
-    let cluster = Cluster { version: 1, ..Cluster::clone(client.replicated.store().cluster().unwrap()) };
-    let lowered = Transaction { writes: vec![Write::update(cluster.into())], ..Transaction::default() };
-    client.replicated.apply(&lowered).unwrap();
-    client
 }
 
 #[tokio::test]
@@ -87,43 +74,16 @@ async fn driver_options_are_stored_with_a_warning() {
 }
 
 #[tokio::test]
-async fn new_service_and_network_options_require_cluster_version_2() {
-    let client = at_cluster_version_1();
+async fn deprecated_networks_field_and_force_rotate_are_stored() {
+    let client = Client::manager();
     client.post("/networks/create", r#"{"Name":"back","Driver":"overlay"}"#).await;
-    let store = client.replicated.store();
-    let needs_upgrade = |encoded: Option<Vec<u8>>| NeedsUpgrade::check(&encoded.unwrap(), 1).is_err();
-    let named = json!([{"NamedResourceSpec": {"Kind": "gpu", "Value": "a"}}]);
-    for template in [
-        json!({"Networks": [{"Target": "back", "DriverOpts": {"a": "b"}}]}),
-        json!({"Placement": {"Preferences": [{"Spread": {"SpreadDescriptor": "zone"}}]}}),
-        json!({"Resources": {"Reservations": {"GenericResources": named}}}),
-    ] {
-        let body = spec(json!({}), template);
-        assert!(
-            needs_upgrade(crate::docker::objects::services::encode_spec(body.as_bytes(), &store)),
-            "{body}"
-        );
-    }
-    for rest in
-        [r#""Options":{"a":"b"}"#, r#""IPAM":{"Config":[{"Subnet":"10.8.0.0/16","IPRange":"10.8.1.0/24"}]}"#]
-    {
-        let body = format!(r#"{{"Name":"new","Driver":"overlay",{rest}}}"#);
-        assert!(needs_upgrade(crate::docker::networks::encode_spec(body.as_bytes(), &store)), "{body}");
-    }
-}
+    client.post("/services/create", &spec(json!({"Networks": [{"Target": "back"}]}), json!({}))).await;
+    assert!(client.get("/services/web").await["Spec"]["Networks"].is_array());
 
-#[tokio::test]
-async fn legacy_networks_and_force_rotate_are_stored_only_at_version_2() {
-    for (client, is_stored) in [(at_cluster_version_1(), false), (Client::manager(), true)] {
-        client.post("/networks/create", r#"{"Name":"back","Driver":"overlay"}"#).await;
-        client.post("/services/create", &spec(json!({"Networks": [{"Target": "back"}]}), json!({}))).await;
-        assert_eq!(client.get("/services/web").await["Spec"]["Networks"].is_array(), is_stored);
-
-        let mut swarm = client.get("/swarm").await;
-        swarm["Spec"]["CAConfig"]["ForceRotate"] = json!(1);
-        let path = format!("/swarm/update?version={}", swarm["Version"]["Index"]);
-        client.post(&path, &swarm["Spec"].to_string()).await;
-        assert_eq!(client.rotations.load(std::sync::atomic::Ordering::SeqCst), 1);
-        assert_eq!(client.get("/swarm").await["Spec"]["CAConfig"]["ForceRotate"] == 1, is_stored);
-    }
+    let mut swarm = client.get("/swarm").await;
+    swarm["Spec"]["CAConfig"]["ForceRotate"] = json!(1);
+    let path = format!("/swarm/update?version={}", swarm["Version"]["Index"]);
+    client.post(&path, &swarm["Spec"].to_string()).await;
+    assert_eq!(client.rotations.load(std::sync::atomic::Ordering::SeqCst), 1);
+    assert_eq!(client.get("/swarm").await["Spec"]["CAConfig"]["ForceRotate"], 1);
 }

@@ -45,19 +45,17 @@ async fn unusable_stored_labels_are_reported_to_clients() {
     let client = Client::with_parts(Membership::Manager, parts);
     client.post("/services/create", &job("web", &json!({"Global": {}}))).await;
     let mut service = Service::clone(client.replicated.store().service_by_name("web").unwrap());
-    service.spec.labels = ["mesh.socket-lb", "mesh.clients"].map(|key| (key.into(), "on".into())).into();
+    service.spec.labels = [("mesh.clients".into(), "on".into())].into();
     let at = service.meta.updated_at;
     client.replicated.apply(&Transaction { at, writes: vec![Write::update(service.into())] }).unwrap();
 
     let report = client.get("/mesh/v1/cluster/diagnostics").await;
     assert!(report["Problems"].to_string().contains("service web: label mesh.clients"), "{report}");
-    assert!(report["Advice"].to_string().contains("service web: label mesh.socket-lb"), "{report}");
 
     let mut shown = client.get("/services/web").await;
     shown["Spec"]["Labels"]["mesh.clients"] = json!("none");
     let path = format!("/services/web/update?version={}", shown["Version"]["Index"]);
-    let updated = client.post(&path, &shown["Spec"].to_string()).await;
-    assert!(updated["Warnings"].to_string().contains("sockmap redirect has been removed"), "{updated}");
+    client.post(&path, &shown["Spec"].to_string()).await;
 }
 
 #[tokio::test]

@@ -49,14 +49,6 @@ async fn invalid_or_duplicate_user_is_rejected() {
 }
 
 #[tokio::test]
-async fn users_require_cluster_version_two() {
-    let store = Client::manager().replicated.store();
-    let version = |encoded: &[u8]| mesh_encoding::required_version(encoded).unwrap();
-    assert_eq!(version(&mesh_encoding::encode(store.cluster().unwrap().as_ref())), 1);
-    assert_eq!(version(&crate::admin::users::encode_cluster(b"", &store).unwrap()), 2);
-}
-
-#[tokio::test]
 async fn node_and_user_certificates_are_not_interchangeable() {
     let client = Client::manager();
     let (addr, user) = (listen(&client).await, TestUser::add(&client, "ann", "admin").await);

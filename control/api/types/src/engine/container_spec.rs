@@ -215,7 +215,7 @@ pub struct BindOptions {
     /// Whether to exclude submounts of the source. This is not supported.
     #[serde(skip_serializing_if = "blank")]
     pub non_recursive: bool,
-    /// Whether to create the source path as a directory if it does not exist. This needs cluster version 3.
+    /// Whether to create the source path as a directory if it does not exist.
     #[serde(skip_serializing_if = "blank")]
     pub create_mountpoint: bool,
     /// Whether submounts of a read-only mount stay writable. This is not supported.

@@ -11,7 +11,7 @@ pub enum PathRoute {
     /// A manager forwards the encrypted packets.
     Relayed,
     Unreachable,
-    /// The path has not been checked, or the node runs an older release.
+    /// The path has not been checked.
     #[default]
     #[serde(other)]
     Unknown,

@@ -14,8 +14,7 @@ use crate::authorize::Caller;
 /// Header with the original caller's address and port. The first manager that receives a call overwrites it.
 const SOURCE: &str = "mesh-source";
 
-/// Returns the address of the original caller of a call that has passed [`forward_to_leader`]. Managers of release
-/// 0.2.0 do not add the address to the calls that they forward.
+/// Returns the address of the original caller of a call that has passed [`forward_to_leader`].
 pub(crate) fn source<T>(request: &tonic::Request<T>) -> Option<Source> {
     let peer = Peer { identity: None, addr: request.metadata().get(SOURCE)?.to_str().ok()?.parse().ok()? };
     Some(Source { addr: peer.addr.ip().to_canonical(), is_direct: peer.direct_address().is_some() })

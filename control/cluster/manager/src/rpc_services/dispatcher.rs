@@ -11,7 +11,7 @@ use mesh_core::assignment::AssignmentDigest;
 use mesh_core::id::{NodeId, SessionId, TaskId};
 use mesh_core::leader::Event;
 use mesh_core::leader::Source;
-use mesh_core::object::{LocalData, NodeDescription, TaskStatus, VOLUME_IDENTITY_VERSION, VolumeReport};
+use mesh_core::object::{NodeDescription, TaskStatus, VolumeReport};
 use mesh_core::version::{ClusterVersion, NeedsUpgrade};
 use mesh_raft::Raft;
 use mesh_rpc::entropy::SystemEntropy;
@@ -247,26 +247,11 @@ async fn listen(
 
 /// Fails if an agent's node description or task statuses use a field that the cluster version does not support yet.
 /// Without this check, Raft would reject the leader's whole transaction, including the changes of other nodes.
-///
-/// Volumes and addresses are ignored, because the leader drops them before cluster version 3. An agent still sends
-/// them after a backup from before the upgrade has been restored.
 fn check_version(kind: &agent_message::Kind, version: ClusterVersion) -> Result<(), Status> {
-    let is_old = version < VOLUME_IDENTITY_VERSION;
-    let report = match kind {
-        agent_message::Kind::Hello(Hello { description: Some(report), .. }) if is_old => {
-            let description = envelope::open("the node's description", Some(report))?;
-            &envelope::seal(&NodeDescription { volumes: None, addresses: Vec::new(), ..description })
-        }
-        agent_message::Kind::Statuses(Statuses { statuses: Some(report), .. }) if is_old => {
-            let mut statuses: Vec<(TaskId, TaskStatus)> = envelope::open("task statuses", Some(report))?;
-            for container in statuses.iter_mut().filter_map(|(_, status)| status.container.as_mut()) {
-                container.local_data = LocalData::default();
-            }
-            &envelope::seal(&statuses)
-        }
-        agent_message::Kind::Hello(Hello { description: Some(report), .. })
-        | agent_message::Kind::Statuses(Statuses { statuses: Some(report), .. }) => report,
-        _ => return Ok(()),
+    let (agent_message::Kind::Hello(Hello { description: Some(report), .. })
+    | agent_message::Kind::Statuses(Statuses { statuses: Some(report), .. })) = kind
+    else {
+        return Ok(());
     };
     NeedsUpgrade::check(&report.body, version).map_err(|error| Status::invalid_argument(error.to_string()))
 }
@@ -381,15 +366,5 @@ mod tests {
         assert_eq!([send(&old), send(&old), send(&new)], [true, true, false]);
         drop((old, unread));
         assert!(send(&new) && limits::is_listed(ASSIGNMENTS, node));
-    }
-
-    #[test]
-    fn volume_report_does_not_lock_agent_out_of_restored_older_cluster() {
-        let mut description = mesh_core::testing::join_request(2).description;
-        description.volumes = Some(mesh_core::object::VolumeReport::default());
-        let (description, version) = (envelope::seal(&description), VOLUME_IDENTITY_VERSION - 1);
-        assert!(NeedsUpgrade::check(&description.body, version).is_err());
-        let hello = Hello { description: Some(description), ..Hello::default() };
-        check_version(&agent_message::Kind::Hello(hello), version).unwrap();
     }
 }

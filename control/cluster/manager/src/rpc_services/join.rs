@@ -1,6 +1,6 @@
 //! The `Join` service, which checks a join token, adds the node to the cluster and issues its certificate.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -127,9 +127,13 @@ fn build_join_node(
     request: &JoinRequest,
     source: Option<IpAddr>,
 ) -> Result<JoinNode, Status> {
-    let mut description: NodeDescription =
+    if let Some(versions) =
+        request.description.as_ref().and_then(|it| NodeDescription::decode_versions(&it.body))
+    {
+        versions.check(cluster.version).map_err(|error| refused(error.into()))?;
+    }
+    let description: NodeDescription =
         envelope::open("the node's description", request.description.as_ref())?;
-    description.addresses = request.interface_addrs.iter().copied().map(Ipv4Addr::from_bits).collect();
     let availability: Availability =
         envelope::open("the node's availability", request.availability.as_ref())?;
     Ok(JoinNode {
@@ -178,5 +182,25 @@ fn authenticate_join_token(cluster: &Cluster, secret: &str) -> Result<Role, Stat
         (true, _) => Ok(Role::Worker),
         (_, true) => Ok(Role::Manager),
         _ => Err(Status::permission_denied("A valid join token is necessary to join this cluster")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::testing::VirtualCluster;
+    use mesh_rpc::proto::Envelope;
+
+    use super::*;
+
+    #[test]
+    fn node_of_unsupported_release_is_asked_to_upgrade() {
+        // A description of release 0.3.0, which has a map of engine labels and supports the versions 1 to 3.
+        let body = b"\x8a\x62n2\x65linux\x66x86_64\x82\x00\x00\xa0\x650.3.0\xa0\x80\x80\x82\x01\x03".to_vec();
+        let request = JoinRequest { description: Some(Envelope { body }), ..JoinRequest::default() };
+        let store = VirtualCluster::new(1, 1).store;
+        let refusal =
+            build_join_node(NodeId::from_bits(2), Role::Worker, store.cluster().unwrap(), &request, None)
+                .unwrap_err();
+        assert!(refusal.message().contains("supports versions 1 to 3; install a newer meshd"), "{refusal}");
     }
 }

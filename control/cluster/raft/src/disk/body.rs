@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use redb::{BackendError, StorageBackend};
 
-use super::header::Format;
+use super::header::HEADER_BYTES;
 
 /// The storage of a whole Raft state file. It is shared by the redb database and the code that reads and writes the
 /// file's header.
@@ -50,27 +50,27 @@ pub(super) use forward_locks;
 /// A view of the Raft state file without its header. The header size is added to the offset of each read and
 /// write. The byte ranges of file locks are passed on unchanged, because only redb interprets them.
 #[derive(Debug)]
-pub(crate) struct Body(pub Backend, pub Format);
+pub(crate) struct Body(pub Backend);
 
 impl Body {
     /// Converts an offset from the end of the header to an offset from the start of the file. Fails on overflow, since
     /// a corrupt file can contain any offset.
-    fn file_offset(&self, offset: u64) -> io::Result<u64> {
-        offset.checked_add(self.1.header_bytes() as u64).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    fn file_offset(offset: u64) -> io::Result<u64> {
+        offset.checked_add(HEADER_BYTES as u64).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 }
 
 impl StorageBackend for Body {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.len()?.saturating_sub(self.file_offset(0)?))
+        Ok(self.0.len()?.saturating_sub(Self::file_offset(0)?))
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read(self.file_offset(offset)?, out)
+        self.0.read(Self::file_offset(offset)?, out)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(self.file_offset(len)?)
+        self.0.set_len(Self::file_offset(len)?)
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -78,7 +78,7 @@ impl StorageBackend for Body {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write(self.file_offset(offset)?, data)
+        self.0.write(Self::file_offset(offset)?, data)
     }
 
     forward_locks!(0);

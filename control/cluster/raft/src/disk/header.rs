@@ -18,48 +18,21 @@
 //!   [`super::row`], and the first 16 bytes of the SHA-256 of both. If the newer record is invalid, the reader uses the
 //!   other, which is one commit older.
 //! - Remaining sectors: the [`super::journal`]. Its records use the same framing and may span several sectors.
-//!
-//! The size of the header depends on the [`Format`].
 
 use std::io;
 
-use mesh_core::version::ClusterVersion;
 use redb::StorageBackend;
 use sha2::{Digest as _, Sha256};
 
 use super::encryption::Encryption;
 use super::row::{self, RowDecodeError, RowId, RowKey};
 
-/// The format version of a state file. Add a version for any change that older releases would misread. A file keeps
-/// the format in which it was created.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Format {
-    /// The format of release 0.2.0. Its 4 KiB header holds up to 5 journal records.
-    V4 = 4,
-    /// The format of cluster version 2. Its 64 KiB header holds up to 125 journal records.
-    V5 = 5,
-}
+/// The format version of a state file. Raise it for any change that another release would misread.
+pub(super) const FORMAT: u32 = 5;
 
-impl Format {
-    /// The newest format that this release supports.
-    pub const LATEST: Self = Self::V5;
-    pub(crate) const ALL: [Self; 2] = [Self::V4, Self::V5];
-
-    /// Returns the newest format that every release with support for `version` can read. A node can be downgraded to
-    /// any of those releases.
-    pub fn for_cluster(version: ClusterVersion) -> Self {
-        if version < 2 { Self::V4 } else { Self::V5 }
-    }
-
-    /// Returns the size of the header in bytes. The redb database starts at this offset.
-    pub(crate) const fn header_bytes(self) -> usize {
-        match self {
-            Self::V4 => 4 << 10,
-            // Do not exceed 64 KiB. One record can fill the journal, and a record's length is stored in 2 bytes.
-            Self::V5 => 64 << 10,
-        }
-    }
-}
+/// Size of the header in bytes. The redb database starts at this offset. The size must not exceed 64 KiB, because one
+/// record can fill the journal, and a record's length is stored in 2 bytes.
+pub(crate) const HEADER_BYTES: usize = 64 << 10;
 
 const MAGIC: [u8; 8] = *b"meshraft";
 const PREFIX_BYTES: usize = 28;
@@ -83,18 +56,18 @@ pub(super) enum HeaderError {
 }
 
 /// Writes the header of a new, empty Raft state file. The header does not record a commit number yet.
-pub(super) fn create(backend: &dyn StorageBackend, format: Format) -> Result<(), HeaderError> {
-    backend.set_len(format.header_bytes() as u64)?;
+pub(super) fn create(backend: &dyn StorageBackend) -> Result<(), HeaderError> {
+    backend.set_len(HEADER_BYTES as u64)?;
     let mut prefix = MAGIC.to_vec();
-    prefix.extend_from_slice(&(format as u32).to_le_bytes());
+    prefix.extend_from_slice(&FORMAT.to_le_bytes());
     prefix.extend_from_slice(&checksum_of(&prefix));
     backend.write(0, &prefix)?;
     // Write the empty slots too, so that the file system does not have to allocate their blocks during a commit.
-    Ok(erase_from(backend, format, 0)?)
+    Ok(erase_from(backend, 0)?)
 }
 
-/// Returns the file's format. Fails if the header is invalid, the format is unsupported or no database follows.
-pub(super) fn check(backend: &dyn StorageBackend) -> Result<Format, HeaderError> {
+/// Fails if the header is invalid, the format is unsupported or no database follows.
+pub(super) fn check(backend: &dyn StorageBackend) -> Result<(), HeaderError> {
     let mut prefix = [0; PREFIX_BYTES];
     if backend.len()? < PREFIX_BYTES as u64 {
         return Err(HeaderError::Magic);
@@ -106,9 +79,10 @@ pub(super) fn check(backend: &dyn StorageBackend) -> Result<Format, HeaderError>
         return Err(HeaderError::Magic);
     }
     let found = format.try_into().map(u32::from_le_bytes).map_err(|_| HeaderError::Magic)?;
-    let format =
-        Format::ALL.into_iter().find(|it| *it as u32 == found).ok_or(HeaderError::Format { found })?;
-    if backend.len()? > format.header_bytes() as u64 { Ok(format) } else { Err(HeaderError::Magic) }
+    if found != FORMAT {
+        return Err(HeaderError::Format { found });
+    }
+    if backend.len()? > HEADER_BYTES as u64 { Ok(()) } else { Err(HeaderError::Magic) }
 }
 
 /// Writes a record to the header that marks commit number `commit` as durable. Does not sync the file.
@@ -117,8 +91,7 @@ pub(super) fn record_commit(
     encryption: &Encryption,
     commit: u64,
 ) -> Result<(), HeaderError> {
-    // The commit records are the same in all formats.
-    write_record(backend, Format::V4, encryption, commit % 2, &commit.to_le_bytes()).map(drop)
+    write_record(backend, encryption, commit % 2, &commit.to_le_bytes()).map(drop)
 }
 
 /// Writes `value` as a record that begins at `slot`. A slot is a 512-byte sector of the header. Does not sync the
@@ -128,7 +101,6 @@ pub(super) fn record_commit(
 /// `None`.
 pub(super) fn write_record(
     backend: &dyn StorageBackend,
-    format: Format,
     encryption: &Encryption,
     slot: u64,
     value: &[u8],
@@ -137,28 +109,29 @@ pub(super) fn write_record(
     let mut record = [&u16::try_from(row.len()).unwrap_or(u16::MAX).to_le_bytes(), &row[..]].concat();
     record.extend_from_slice(&checksum_of(&record));
     let next = slot + (record.len() as u64).div_ceil(SLOT_BYTES);
-    let fits = offset(next) <= format.header_bytes() as u64;
+    let fits = offset(next) <= HEADER_BYTES as u64;
     Ok(fits.then(|| backend.write(offset(slot), &record).map(|()| next)).transpose()?)
 }
 
 /// Overwrites `slot` and all later slots with zeros. Does not sync the file.
-pub(super) fn erase_from(backend: &dyn StorageBackend, format: Format, slot: u64) -> io::Result<()> {
+pub(super) fn erase_from(backend: &dyn StorageBackend, slot: u64) -> io::Result<()> {
     // Write one slot at a time. Linux would cache a single write in one large folio, and would then count each later
     // record as a write of the whole header in `/proc/PID/io`.
-    let mut offsets = (slot..).map(offset).take_while(|at| *at < format.header_bytes() as u64);
+    let mut offsets = (slot..).map(offset).take_while(|at| *at < HEADER_BYTES as u64);
     offsets.try_for_each(|at| backend.write(at, &EMPTY_SLOT))
 }
 
-/// Reads the whole header of a file that has the given format.
-pub(super) fn read(backend: &dyn StorageBackend, format: Format) -> Result<Vec<u8>, HeaderError> {
-    let mut header = vec![0; format.header_bytes()];
+/// Reads the whole header.
+pub(super) fn read(backend: &dyn StorageBackend) -> Result<Vec<u8>, HeaderError> {
+    let mut header = vec![0; HEADER_BYTES];
     Ok(backend.read(0, &mut header).map(|()| header)?)
 }
 
 /// Returns the highest recorded commit number. Fails if neither commit record is valid.
 pub(super) fn last_commit(backend: &dyn StorageBackend, encryption: &Encryption) -> Result<u64, HeaderError> {
-    // The commit records have the same offsets in all formats, so read only as much as the smallest header.
-    let header = read(backend, Format::V4)?;
+    // Read only the sectors of the prefix and of the two commit records.
+    let mut header = [0; 3 * EMPTY_SLOT.len()];
+    backend.read(0, &mut header)?;
     let commit = |slot| read_record(&header, encryption, slot)?.0.try_into().map(u64::from_le_bytes).ok();
     commit(0).max(commit(1)).ok_or(HeaderError::NoRecord)
 }
@@ -194,12 +167,12 @@ mod tests {
 
     use super::*;
 
-    const PAGE: u64 = Format::V4.header_bytes() as u64;
+    const PAGE: u64 = 4096;
 
     fn page(commits: std::ops::Range<u64>) -> InMemoryBackend {
         let backend = InMemoryBackend::new();
-        create(&backend, Format::V4).expect("state should be created");
-        backend.set_len(2 * PAGE).expect("resize should succeed");
+        create(&backend).expect("state should be created");
+        backend.set_len(HEADER_BYTES as u64 + PAGE).expect("resize should succeed");
         for commit in commits {
             record_commit(&backend, &Encryption::Plaintext, commit).expect("commit should be recorded");
         }

@@ -16,7 +16,7 @@ use redb::StorageBackend;
 
 use super::WriteBatch;
 use super::encryption::Encryption;
-use super::header::{self, Format, HeaderError};
+use super::header::{self, HEADER_BYTES, HeaderError};
 
 /// Index of the first 512-byte sector of the header that holds journal records. The journal starts again at this
 /// sector after each redb commit.
@@ -46,23 +46,20 @@ struct Record {
 /// Returns `None` and writes nothing if the batch does not fit, or if it contains a snapshot or a log compaction.
 pub(super) fn append(
     backend: &dyn StorageBackend,
-    format: Format,
     encryption: &Encryption,
     slot: u64,
     commit: u64,
     write: &WriteBatch,
 ) -> Result<Option<u64>, HeaderError> {
-    encode(format, commit, write)
-        .map_or(Ok(None), |record| header::write_record(backend, format, encryption, slot, &record))
+    encode(commit, write).map_or(Ok(None), |record| header::write_record(backend, encryption, slot, &record))
 }
 
 fn encode(
-    format: Format,
     commit: u64,
     WriteBatch { snapshot, compact, entries, hard_state }: &WriteBatch,
 ) -> Option<Vec<u8>> {
     let bytes: u64 = entries.iter().map(|entry| u64::from(entry.compute_size())).sum();
-    if snapshot.is_some() || compact.is_some() || bytes > format.header_bytes() as u64 {
+    if snapshot.is_some() || compact.is_some() || bytes > HEADER_BYTES as u64 {
         return None;
     }
     let entries = entries.iter().map(|it| it.write_to_bytes().map(ByteVec::from));

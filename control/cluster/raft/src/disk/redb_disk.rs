@@ -15,7 +15,7 @@ use super::birth::replace_state_file;
 use super::body::{Backend, Body};
 use super::copy_on_write::CopyOnWrite;
 use super::encryption::Encryption;
-use super::header::{self, Format, HeaderError};
+use super::header::{self, HeaderError};
 use super::journal;
 use super::reserve::Reserve;
 use super::row::RowDecodeError;
@@ -39,7 +39,6 @@ const UNCLEAN: u8 = 2;
 /// A [`Disk`] backed by an open state file.
 pub struct RedbDisk {
     path: PathBuf,
-    format: Format,
     encryption: Encryption,
     /// The open redb transaction. After the file is opened, it holds the replayed journal. `sync` does nothing without a
     /// transaction, so `append` must begin one. The field is declared before `database` so that it is dropped first.
@@ -80,7 +79,6 @@ impl RedbDisk {
     /// atomically. Fails if `path` already exists.
     pub fn create_encrypted(
         path: &Path,
-        format: Format,
         encryption: &Encryption,
         saved: &PersistentState,
     ) -> Result<Self, DiskError> {
@@ -90,7 +88,7 @@ impl RedbDisk {
         let temp_path = path.with_extension("new");
         let io = |operation| move |source| DiskError::io(path, operation, source);
         let file = File::options().read(true).write(true).create(true).truncate(true).open(&temp_path);
-        Self::initialize(path, format, encryption, saved, &file_backend(path, file.map_err(io("create"))?)?)?;
+        Self::initialize(path, encryption, saved, &file_backend(path, file.map_err(io("create"))?)?)?;
         std::fs::hard_link(&temp_path, path).map_err(io("create"))?;
         std::fs::remove_file(&temp_path).map_err(io("create"))?;
         sync_directory(path).map_err(io("create"))?;
@@ -103,14 +101,13 @@ impl RedbDisk {
     /// commit contains `saved`.
     fn initialize(
         path: &Path,
-        format: Format,
         encryption: &Encryption,
         saved: &PersistentState,
         backend: &Backend,
     ) -> Result<(), DiskError> {
-        header::create(&**backend, format).map_err(|error| header_error(path, "create", error))?;
+        header::create(&**backend).map_err(|error| header_error(path, "create", error))?;
         let database = builder()
-            .create_with_backend(Body(Arc::clone(backend), format))
+            .create_with_backend(Body(Arc::clone(backend)))
             .map_err(|error| redb_error(path, "create", error.into()))?;
         let txn = database.begin_write().map_err(|error| redb_error(path, "write", error.into()))?;
         table::create(&txn, encryption, saved)
@@ -158,9 +155,9 @@ impl RedbDisk {
     }
 
     fn attach(path: &Path, encryption: &Encryption, backend: Backend) -> Result<Self, DiskError> {
-        let format = header::check(&*backend).map_err(|error| header_error(path, "read", error))?;
-        let database = open_checked(path, Body(Arc::clone(&backend), format))?;
-        let (txn, found) = replay(path, format, encryption, &database, &backend)?;
+        header::check(&*backend).map_err(|error| header_error(path, "read", error))?;
+        let database = open_checked(path, Body(Arc::clone(&backend)))?;
+        let (txn, found) = replay(path, encryption, &database, &backend)?;
         // Commit numbers must never be reused. Both the database and the file header record the last number, so
         // continue from the higher of the two. The header's number is higher if the database was rolled back to an
         // older commit.
@@ -169,7 +166,6 @@ impl RedbDisk {
         let database = Some(database);
         Ok(Self {
             path,
-            format,
             encryption,
             txn: Some(txn),
             database,
@@ -198,8 +194,7 @@ impl RedbDisk {
     /// journal cannot be used. The caller must then commit to redb instead.
     fn sync_journal(&mut self, commit: u64) -> Result<bool, HeaderError> {
         let (Some(slot), [write]) = (self.journal_slot.take(), &self.unsynced[..]) else { return Ok(false) };
-        self.journal_slot =
-            journal::append(&*self.backend, self.format, &self.encryption, slot, commit, write)?;
+        self.journal_slot = journal::append(&*self.backend, &self.encryption, slot, commit, write)?;
         Ok(self.journal_slot.map(|_| self.backend.sync_data()).transpose()?.is_some())
     }
 
@@ -215,7 +210,7 @@ impl RedbDisk {
         std::fs::metadata(&self.path)
             .and_then(|old| file.set_permissions(old.permissions()))
             .map_err(failed)?;
-        Self::initialize(path, self.format, &self.encryption, &saved, &file_backend(path, file)?)?;
+        Self::initialize(path, &self.encryption, &saved, &file_backend(path, file)?)?;
         Self::attach(&self.path, &self.encryption, open_backend(path)?)
     }
 
@@ -229,7 +224,7 @@ impl RedbDisk {
 impl RedbDisk {
     /// Creates an unencrypted state file.
     pub fn create(path: &Path, saved: &PersistentState) -> Result<Self, DiskError> {
-        Self::create_encrypted(path, Format::LATEST, &Encryption::Plaintext, saved)
+        Self::create_encrypted(path, &Encryption::Plaintext, saved)
     }
 
     /// Opens an unencrypted state file.
@@ -247,13 +242,12 @@ impl RedbDisk {
 
     /// Creates a state file in an in-memory backend.
     pub(crate) fn create_in_memory(
-        format: Format,
         encryption: &Encryption,
         saved: &PersistentState,
         bytes: Backend,
     ) -> Result<Self, DiskError> {
         let path = Path::new("memory");
-        Self::initialize(path, format, encryption, saved, &bytes)?;
+        Self::initialize(path, encryption, saved, &bytes)?;
         Self::attach(path, encryption, bytes)
     }
 }
@@ -339,7 +333,7 @@ impl Disk for RedbDisk {
             self.sync_deferred()?;
             self.record_commit(self.commit - 1)?;
             // The journal's records are obsolete, but the previous key could still decrypt them.
-            header::erase_from(&*self.backend, self.format, journal::FIRST_SLOT)
+            header::erase_from(&*self.backend, journal::FIRST_SLOT)
                 .map_err(|source| DiskError::io(&self.path, "write", source))?;
             self.header_unsynced = true;
         }
@@ -390,11 +384,11 @@ fn verify(
     backend: &Backend,
     rollback: Rollback,
 ) -> Result<PersistentState, DiskError> {
-    let format = header::check(&**backend).map_err(|error| header_error(path, "read", error))?;
+    header::check(&**backend).map_err(|error| header_error(path, "read", error))?;
     let attempt = catch_unwind(AssertUnwindSafe(|| {
-        let view = CopyOnWrite::new(Body(Arc::clone(backend), format));
+        let view = CopyOnWrite::new(Body(Arc::clone(backend)));
         let database = open_checked(path, view.map_err(|source| DiskError::io(path, "open", source))?)?;
-        let (txn, commit) = replay(path, format, encryption, &database, backend)?;
+        let (txn, commit) = replay(path, encryption, &database, backend)?;
         txn.commit().map_err(|error| redb_error(path, "read", error.into()))?;
         let txn = database.begin_read().map_err(|error| redb_error(path, "read", error.into()))?;
         let saved = table::read(&txn, encryption).map_err(|error| table_error(path, "read", error))?;
@@ -417,7 +411,6 @@ fn verify(
 /// committing it, together with the commit number that the database has reached after those records.
 fn replay(
     path: &Path,
-    format: Format,
     encryption: &Encryption,
     database: &Database,
     backend: &Backend,
@@ -425,7 +418,7 @@ fn replay(
     let failed = |error| table_error(path, "read", error);
     let txn = database.begin_read().map_err(|error| redb_error(path, "read", error.into()))?;
     let commit = table::commit(&txn, encryption).map_err(failed)?;
-    let header = header::read(&**backend, format).map_err(|error| header_error(path, "read", error))?;
+    let header = header::read(&**backend).map_err(|error| header_error(path, "read", error))?;
     let writes = journal::read(&header, encryption, commit);
     let txn = database.begin_write().map_err(|error| redb_error(path, "read", error.into()))?;
     table::write(&txn, encryption, &writes).map_err(failed)?;
@@ -455,7 +448,7 @@ fn header_error(path: &Path, operation: &'static str, error: HeaderError) -> Dis
     match error {
         HeaderError::Io(error) => redb_error(path, operation, redb::Error::Io(error)),
         HeaderError::Format { found } => {
-            DiskError::Format { path: path.to_owned(), found, known: Format::LATEST as u32 }
+            DiskError::Format { path: path.to_owned(), found, known: header::FORMAT }
         }
         other => DiskError::Corrupt { path: path.to_owned(), what: other.to_string() },
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raft::eraftpb::Message;
 
-use crate::disk::{Encryption, Format};
+use crate::disk::Encryption;
 use crate::replica::ReplicaConfig;
 
 /// A transport that sends Raft messages to the other managers.
@@ -36,8 +36,6 @@ impl Transport for NoPeers {
 pub struct RaftConfig {
     /// Path of the state file. Its directory must exist.
     pub path: PathBuf,
-    /// Format of a new state file. Ignored when opening existing state.
-    pub format: Format,
     /// Encryption of the state file.
     pub encryption: Encryption,
     /// Raft ID of this manager. It must not be 0 and must never be reused for another manager.
@@ -67,7 +65,6 @@ impl RaftConfig {
     pub fn new(path: impl Into<PathBuf>, node: u64, seed: u64) -> Self {
         Self {
             path: path.into(),
-            format: Format::LATEST,
             encryption: Encryption::Plaintext,
             raft_id: node,
             voters: vec![node],

@@ -128,7 +128,7 @@ impl Raft {
             store.apply(index, &first)?;
             let saved =
                 first_member_state(config.raft_id, &config.voters, config.addrs.clone(), &store, index);
-            let disk = RedbDisk::create_encrypted(&config.path, config.format, &config.encryption, &saved)?;
+            let disk = RedbDisk::create_encrypted(&config.path, &config.encryption, &saved)?;
             Ok((disk, saved))
         })
         .await
@@ -141,7 +141,7 @@ impl Raft {
     pub async fn join(config: RaftConfig) -> Result<Self, OpenError> {
         Self::start(config, |config| {
             let saved = joiner_state(config.raft_id, &config.voters, &config.addrs);
-            let disk = RedbDisk::create_encrypted(&config.path, config.format, &config.encryption, &saved)?;
+            let disk = RedbDisk::create_encrypted(&config.path, &config.encryption, &saved)?;
             Ok((disk, saved))
         })
         .await

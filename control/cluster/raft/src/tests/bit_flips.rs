@@ -18,7 +18,7 @@ use mesh_core::time::Timestamp;
 use redb::StorageBackend;
 
 use crate::disk::{
-    Backend, CopyOnWrite, DataKey, DiskError, Encryption, Format, KeyRing, PersistentState, RedbDisk,
+    Backend, CopyOnWrite, DataKey, DiskError, Encryption, HEADER_BYTES, KeyRing, PersistentState, RedbDisk,
 };
 use crate::proposal::{self, ProposalId};
 use crate::raft_node::splitmix64;
@@ -90,7 +90,7 @@ fn populate() -> PopulatedFile {
     store.apply(1, &init_transaction()).expect("transaction should apply to an empty store");
     let first = bootstrap_state(1, &[1], &store);
     let backend: Backend = Arc::new(redb::backends::InMemoryBackend::new());
-    let mut disk = RedbDisk::create_in_memory(Format::LATEST, &encryption(), &first, Arc::clone(&backend))
+    let mut disk = RedbDisk::create_in_memory(&encryption(), &first, Arc::clone(&backend))
         .expect("state should be created");
     let mut driver =
         Driver::new(Replica::new(first, ReplicaConfig::default()).expect("disk should be healthy"));
@@ -206,7 +206,7 @@ fn bits(count: u64, live: &[u64], length: u64) -> impl Iterator<Item = u64> {
         let at = splitmix64(draw);
         match number % 8 {
             0 => at % (2 * 512 * 8) + 512 * 8,
-            1 => Format::LATEST.header_bytes() as u64 * 8 + at % (320 * 8),
+            1 => HEADER_BYTES as u64 * 8 + at % (320 * 8),
             2 => at % (length * 8),
             _ => {
                 let page =

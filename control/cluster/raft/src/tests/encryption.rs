@@ -9,8 +9,7 @@ use redb::ReadableTable as _;
 
 use crate::disk::birth::{creation_time, record_path};
 use crate::disk::{
-    Body, Compact, DataKey, Disk, DiskError, Encryption, Format, KeyRing, PersistentState, RedbDisk,
-    WriteBatch,
+    Body, Compact, DataKey, Disk, DiskError, Encryption, KeyRing, PersistentState, RedbDisk, WriteBatch,
 };
 use crate::testing::{TempDir, has, initial_test_state, put};
 use crate::{LogPosition, OpenError, Raft, RaftConfig, ReencryptError};
@@ -45,7 +44,7 @@ fn snapshot(index: u64) -> WriteBatch {
 
 /// Creates a state file whose entries and snapshot contain `SECRET`, and returns its state.
 fn fill(path: &Path, encryption: &Encryption) -> PersistentState {
-    let mut disk = RedbDisk::create_encrypted(path, Format::LATEST, encryption, &initial_test_state(1, &[1]))
+    let mut disk = RedbDisk::create_encrypted(path, encryption, &initial_test_state(1, &[1]))
         .expect("state file should be created");
     let mut write =
         |write: &WriteBatch| disk.append(write).and_then(|()| disk.sync()).expect("write should succeed");
@@ -115,10 +114,7 @@ fn reencrypted_file_opens_without_old_key() {
 fn forge(path: &Path, from: u64, to: u64, flip: bool) {
     const LOG: redb::TableDefinition<'static, u64, &[u8]> = redb::TableDefinition::new("log");
     let file = fs::File::options().read(true).write(true).open(path).expect("file should open");
-    let behind = Body(
-        Arc::new(redb::backends::FileBackend::new(file).expect("file should be accessible")),
-        Format::LATEST,
-    );
+    let behind = Body(Arc::new(redb::backends::FileBackend::new(file).expect("file should be accessible")));
     let database = redb::Database::builder().create_with_backend(behind).expect("file should open");
     let txn = database.begin_write().expect("transaction should begin");
     {

@@ -6,8 +6,8 @@ use raft::eraftpb::{Entry, HardState};
 use redb::backends::InMemoryBackend;
 
 use crate::disk::{
-    Backend, DataKey, Disk, DiskError, Encryption, Format, KeyRing, MemoryDisk, PersistentState, RedbDisk,
-    WriteBatch,
+    Backend, DataKey, Disk, DiskError, Encryption, HEADER_BYTES, KeyRing, MemoryDisk, PersistentState,
+    RedbDisk, WriteBatch,
 };
 use crate::testing::{TempDir, initial_test_state};
 
@@ -29,9 +29,9 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(format: Format) -> Self {
+    fn new() -> Self {
         let (first, backend): (_, Backend) = (initial_test_state(1, &[1]), Arc::new(InMemoryBackend::new()));
-        let disk = RedbDisk::create_in_memory(format, &encryption(), &first, Arc::clone(&backend)).unwrap();
+        let disk = RedbDisk::create_in_memory(&encryption(), &first, Arc::clone(&backend)).unwrap();
         Self { backend, disk, model: MemoryDisk::create(first) }
     }
 
@@ -63,8 +63,8 @@ fn open(file: &[u8]) -> Result<PersistentState, DiskError> {
 }
 
 /// Makes `commits` small commits and returns how many of them changed the database.
-fn count_redb_commits(format: Format, commits: u64) -> usize {
-    let (mut fixture, header) = (Fixture::new(format), format.header_bytes());
+fn count_redb_commits(commits: u64) -> usize {
+    let (mut fixture, header) = (Fixture::new(), HEADER_BYTES);
     let mut redb_commits = 0;
     for index in 2..2 + commits {
         let before = fixture.file();
@@ -77,38 +77,35 @@ fn count_redb_commits(format: Format, commits: u64) -> usize {
 
 #[test]
 fn most_small_commits_go_to_journal_instead_of_database() {
-    assert_eq!(count_redb_commits(Format::V4, 12), 2);
-    assert_eq!(count_redb_commits(Format::V5, 252), 2);
+    assert_eq!(count_redb_commits(252), 2);
 }
 
 #[test]
 fn deferred_sync_moves_long_journal_to_database() {
-    let mut fixture = Fixture::new(Format::V5);
+    let mut fixture = Fixture::new();
     (2..20).for_each(|index| fixture.commit(index, 1, 50));
     fixture.disk.sync_deferred().unwrap();
     let mut file = fixture.file();
-    file[JOURNAL..Format::V5.header_bytes()].fill(0);
+    file[JOURNAL..HEADER_BYTES].fill(0);
     assert!(open(&file).unwrap() == fixture.model.crash());
 }
 
 #[test]
 fn key_rotation_erases_journal() {
-    for format in Format::ALL {
-        let mut fixture = Fixture::new(format);
-        (2..200).for_each(|index| fixture.commit(index, 1, 50));
-        let keys = KeyRing::new(DataKey { id: 2, bytes: [2; 32] });
-        fixture.disk.reencrypt(&Encryption::Encrypted(keys.clone().with_previous(KEY))).unwrap();
-        while !fixture.disk.reencrypt_some().unwrap() {}
-        let file = fixture.file();
-        assert!(file[JOURNAL..format.header_bytes()].iter().all(|byte| *byte == 0), "{format:?}");
-        let (_, saved) = RedbDisk::open_in_memory(&Encryption::Encrypted(keys), backend_with(&file)).unwrap();
-        assert!(saved == fixture.model.crash(), "{format:?}");
-    }
+    let mut fixture = Fixture::new();
+    (2..200).for_each(|index| fixture.commit(index, 1, 50));
+    let keys = KeyRing::new(DataKey { id: 2, bytes: [2; 32] });
+    fixture.disk.reencrypt(&Encryption::Encrypted(keys.clone().with_previous(KEY))).unwrap();
+    while !fixture.disk.reencrypt_some().unwrap() {}
+    let file = fixture.file();
+    assert!(file[JOURNAL..HEADER_BYTES].iter().all(|byte| *byte == 0));
+    let (_, saved) = RedbDisk::open_in_memory(&Encryption::Encrypted(keys), backend_with(&file)).unwrap();
+    assert!(saved == fixture.model.crash());
 }
 
 #[test]
 fn records_discarded_by_rollback_do_not_return() {
-    let (mut fixture, dir) = (Fixture::new(Format::V5), TempDir::new("rollback"));
+    let (mut fixture, dir) = (Fixture::new(), TempDir::new("rollback"));
     (2..40).for_each(|index| fixture.commit(index, 1, 50));
     let mut file = fixture.file();
     // Corrupt log entry 13. The journal starts with entry 3, and each entry occupies one 512-byte sector.
@@ -124,55 +121,43 @@ fn records_discarded_by_rollback_do_not_return() {
 }
 
 #[test]
-fn cluster_version_one_uses_layout_of_first_release() {
-    let file = Fixture::new(Format::for_cluster(1)).file();
-    assert!(file.starts_with(b"meshraft\x04\0\0\0") && file[4096..].starts_with(b"redb"));
-}
-
-#[test]
 fn every_commit_survives_when_process_is_killed() {
-    for format in Format::ALL {
-        let mut fixture = Fixture::new(format);
-        // Write Raft log entries that take one sector of the journal, several sectors, or more than the whole journal.
-        // Every fourth entry replaces the previous one.
-        let sizes = [1, 100, 1, 1, 200, 400, 1, 1_000, 1, 5_000, 5_000, 1, 11_000];
-        for (number, repeats) in (0..30).zip(sizes.into_iter().cycle()) {
-            fixture.commit(2 + number - number / 4, 1 + number / 4, repeats);
-            assert!(open(&fixture.file()).unwrap() == fixture.model.crash(), "{format:?}, commit {number}");
-        }
+    let mut fixture = Fixture::new();
+    // Write Raft log entries that take one sector of the journal, several sectors, or more than the whole journal.
+    // Every fourth entry replaces the previous one.
+    let sizes = [1, 100, 1, 1, 200, 400, 1, 1_000, 1, 5_000, 5_000, 1, 11_000];
+    for (number, repeats) in (0..30).zip(sizes.into_iter().cycle()) {
+        fixture.commit(2 + number - number / 4, 1 + number / 4, repeats);
+        assert!(open(&fixture.file()).unwrap() == fixture.model.crash(), "commit {number}");
     }
 }
 
 #[test]
 fn journaled_commits_survive_repeated_reopen() {
-    for format in Format::ALL {
-        let mut fixture = Fixture::new(format);
-        for index in 2..12 {
-            fixture.commit(index, 1, 1);
-            if index % 3 == 0 {
-                for _ in 0..2 {
-                    fixture.backend = backend_with(&fixture.file());
-                    fixture.disk =
-                        RedbDisk::open_in_memory(&encryption(), Arc::clone(&fixture.backend)).unwrap().0;
-                }
+    let mut fixture = Fixture::new();
+    for index in 2..12 {
+        fixture.commit(index, 1, 1);
+        if index % 3 == 0 {
+            for _ in 0..2 {
+                fixture.backend = backend_with(&fixture.file());
+                fixture.disk =
+                    RedbDisk::open_in_memory(&encryption(), Arc::clone(&fixture.backend)).unwrap().0;
             }
-            assert!(open(&fixture.file()).unwrap() == fixture.model.crash(), "{format:?}, entry {index}");
         }
+        assert!(open(&fixture.file()).unwrap() == fixture.model.crash(), "entry {index}");
     }
 }
 
 #[test]
 fn corrupt_journal_record_is_rejected() {
-    for format in Format::ALL {
-        let mut fixture = Fixture::new(format);
-        let records = (JOURNAL..format.header_bytes()).step_by(512);
-        // The first commit goes to the database, and the others fill the journal.
-        (2..3 + records.len() as u64).for_each(|index| fixture.commit(index, 1, 50));
-        assert!(open(&fixture.file()).unwrap() == fixture.model.crash());
-        for offset in records.flat_map(|record| [record, record + 200]) {
-            let mut file = fixture.file();
-            file[offset] ^= 1;
-            assert!(matches!(open(&file), Err(DiskError::Corrupt { .. })), "{format:?}, offset {offset}");
-        }
+    let mut fixture = Fixture::new();
+    let records = (JOURNAL..HEADER_BYTES).step_by(512);
+    // The first commit goes to the database, and the others fill the journal.
+    (2..3 + records.len() as u64).for_each(|index| fixture.commit(index, 1, 50));
+    assert!(open(&fixture.file()).unwrap() == fixture.model.crash());
+    for offset in records.flat_map(|record| [record, record + 200]) {
+        let mut file = fixture.file();
+        file[offset] ^= 1;
+        assert!(matches!(open(&file), Err(DiskError::Corrupt { .. })), "offset {offset}");
     }
 }

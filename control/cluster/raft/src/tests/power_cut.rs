@@ -9,7 +9,8 @@ use redb::StorageBackend;
 
 use crate::LogPosition;
 use crate::disk::{
-    Compact, DataKey, Disk, Encryption, Format, KeyRing, MemoryDisk, PersistentState, RedbDisk, WriteBatch,
+    Compact, DataKey, Disk, Encryption, HEADER_BYTES, KeyRing, MemoryDisk, PersistentState, RedbDisk,
+    WriteBatch,
 };
 use crate::raft_node::splitmix64;
 use crate::testing::initial_test_state;
@@ -115,11 +116,11 @@ fn rotating_keys() -> Encryption {
 
 /// Generates the write batch with the sequence number `number`. The batch has one Raft log entry of random size. Every
 /// seventh batch also has a snapshot and compacts the log.
-fn write(format: Format, number: u64, seed: u64) -> WriteBatch {
+fn write(number: u64, seed: u64) -> WriteBatch {
     let term = 1 + number / 10;
     let index = 2 + number;
     // Scale the entry size with the journal's size, so that the journal overflows after a few entries.
-    let limit = 4_000 + format.header_bytes() as u64 / 2;
+    let limit = 4_000 + HEADER_BYTES as u64 / 2;
     let bytes =
         usize::try_from(splitmix64(seed ^ number) % limit).expect("value should fit the integer type");
     let entry = Entry { index, term, data: vec![number.to_le_bytes()[0]; bytes].into(), ..Entry::default() };
@@ -137,11 +138,10 @@ fn write(format: Format, number: u64, seed: u64) -> WriteBatch {
 
 /// Writes to a simulated disk until its power fails. Returns the expected state without the interrupted write, the
 /// expected state with that write, and the bytes left on the disk.
-fn write_until_power_loss(format: Format, seed: u64) -> (PersistentState, PersistentState, Vec<u8>) {
+fn write_until_power_loss(seed: u64) -> (PersistentState, PersistentState, Vec<u8>) {
     let first = initial_test_state(1, &[1]);
     let backend = PowerLossBackend::default();
     let mut disk = RedbDisk::create_in_memory(
-        format,
         &Encryption::Encrypted(KeyRing::new(key(1))),
         &first,
         Arc::new(backend.clone()),
@@ -150,7 +150,7 @@ fn write_until_power_loss(format: Format, seed: u64) -> (PersistentState, Persis
     let mut model = MemoryDisk::create(first);
     backend.lock().left = Some(splitmix64(seed) % 40);
     for number in 0.. {
-        let write = write(format, number, seed);
+        let write = write(number, seed);
         let acknowledged = model.crash();
         model.append(&write).and_then(|()| model.sync()).expect("in-memory I/O should succeed");
         if disk.append(&write).and_then(|()| disk.sync()).is_err() {
@@ -172,21 +172,17 @@ fn write_until_power_loss(format: Format, seed: u64) -> (PersistentState, Persis
 
 #[test]
 fn synced_writes_survive_power_loss_and_interrupted_write_is_atomic() {
-    Format::ALL.into_iter().for_each(check_power_losses);
-}
-
-fn check_power_losses(format: Format) {
     let (mut kept, mut cut) = (0, 0);
     let seeds = if std::env::var_os("MESH_LONG").is_some() { 400 } else { 100 };
     for seed in 0..seeds {
-        let (acknowledged, in_flight, left) = write_until_power_loss(format, seed);
+        let (acknowledged, in_flight, left) = write_until_power_loss(seed);
         let backend = PowerLossBackend::default();
         backend.lock().durable = left;
         let opened = RedbDisk::open_in_memory(&rotating_keys(), Arc::new(backend));
-        let found = opened.unwrap_or_else(|error| panic!("{format:?}, seed {seed}: {error}")).1;
+        let found = opened.unwrap_or_else(|error| panic!("seed {seed}: {error}")).1;
         assert!(
             found == acknowledged || found == in_flight,
-            "{format:?}, seed {seed}: the state matches neither the one before nor the one after the interrupted write"
+            "seed {seed}: the state matches neither the one before nor the one after the interrupted write"
         );
         kept += u64::from(found == in_flight);
         cut += u64::from(found == acknowledged);

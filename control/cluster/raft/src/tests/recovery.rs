@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::disk::{DiskError, Format, RedbDisk};
+use crate::disk::{DiskError, HEADER_BYTES, RedbDisk};
 use crate::members::MemberChange;
 use crate::testing::{has, put};
 use crate::{OpenError, Raft, RaftConfig};
@@ -13,7 +13,7 @@ use super::membership::{TestCluster, add, wait};
 /// Flips a bit in the state file, trying offsets until opening the file reports corruption.
 fn corrupt(path: &Path) {
     let bytes = fs::read(path).expect("read should succeed");
-    for at in (Format::LATEST.header_bytes() + 4_096..bytes.len()).step_by(1_024) {
+    for at in (HEADER_BYTES + 4_096..bytes.len()).step_by(1_024) {
         let mut damaged = bytes.clone();
         damaged[at] ^= 0x10;
         fs::write(path, &damaged).expect("write should succeed");

@@ -19,7 +19,7 @@ const VALUE_MAX: usize = 4096;
 crate::labels!(RouteOptions for Service {
     /// Requires a password from a secret that holds the output of `htpasswd -nB`.
     BASIC_AUTH = "mesh.route.basic-auth" => basic_auth: Option<String> {
-        since: 3,
+        since: 4,
         parse: |value| optional(value, syntax::secret) => "The name of a secret",
         default: None => "`off`",
         if_invalid: None => "disabled routes",
@@ -28,7 +28,7 @@ crate::labels!(RouteOptions for Service {
     /// Lets a service approve each request. That service needs a route to the port. In a stack, a name without a leading
     /// `/` means a service of that stack.
     FORWARD_AUTH = "mesh.route.forward-auth" => forward_auth: Option<ForwardAuth> {
-        since: 3,
+        since: 4,
         parse: |value| optional(value, syntax::forward_auth) => "`http://SERVICE:PORT/PATH`",
         default: None => "`off`",
         if_invalid: None => "disabled routes",
@@ -36,7 +36,7 @@ crate::labels!(RouteOptions for Service {
 
     /// Copies these headers from the approval to the request, and removes the client's own.
     FORWARD_AUTH_HEADERS = "mesh.route.forward-auth-headers" => forward_auth_headers: Option<Vec<String>> {
-        since: 3,
+        since: 4,
         parse: |value| optional(value, syntax::header_names)
             => "A comma-separated list, such as `Remote-User,Remote-Groups`",
         default: None => "`off`",
@@ -45,7 +45,7 @@ crate::labels!(RouteOptions for Service {
 
     /// Lists the only addresses that may use the route.
     ROUTE_CLIENTS = "mesh.route.clients" => clients: Option<Vec<IpNet>> {
-        since: 3,
+        since: 4,
         parse: |value| optional(value, syntax::subnets)
             => "A comma-separated list, such as `203.0.113.0/24,2001:db8::1`",
         default: None => "`off`",
@@ -54,7 +54,7 @@ crate::labels!(RouteOptions for Service {
 
     /// Sets headers in requests. An empty value removes the header.
     REQUEST_HEADERS = "mesh.route.request-headers" => request_headers: Option<Vec<(String, String)>> {
-        since: 3,
+        since: 4,
         parse: |value| optional(value, syntax::headers)
             => "Entries `NAME: VALUE`, separated by line breaks or vertical bars",
         default: None => "`off`",
@@ -63,7 +63,7 @@ crate::labels!(RouteOptions for Service {
 
     /// Sets headers in responses. An empty value removes the header.
     RESPONSE_HEADERS = "mesh.route.response-headers" => response_headers: Option<Vec<(String, String)>> {
-        since: 3,
+        since: 4,
         parse: |value| optional(value, syntax::headers) => "As for `mesh.route.request-headers`",
         default: None => "`off`",
         if_invalid: None => "disabled routes",
@@ -71,7 +71,7 @@ crate::labels!(RouteOptions for Service {
 
     /// Makes browsers use only HTTPS for the host (RFC 6797).
     HSTS = "mesh.route.hsts" => hsts: Option<String> {
-        since: 3,
+        since: 4,
         parse: |value| optional(value, syntax::hsts)
             => "`on` for a year, or a duration, optionally followed by `,subdomains` and `,preload`",
         default: None => "`off`",
@@ -80,7 +80,7 @@ crate::labels!(RouteOptions for Service {
 
     /// Removes the route's path from each request, and sends it in `X-Forwarded-Prefix`.
     STRIP_PREFIX = "mesh.route.strip-prefix" => strip_prefix: bool {
-        since: 3,
+        since: 4,
         parse: Value::switch => "`on`, `off`",
         default: false => "`off`",
         if_invalid: false => "disabled routes",
@@ -88,7 +88,7 @@ crate::labels!(RouteOptions for Service {
 
     /// Redirects all requests to another host, with their path and query.
     REDIRECT = "mesh.route.redirect" => redirect: Option<Host> {
-        since: 3,
+        since: 4,
         parse: |value| optional(value, syntax::redirect) => "A host, such as `example.com`",
         default: None => "`off`",
         if_invalid: None => "disabled routes",
@@ -96,7 +96,7 @@ crate::labels!(RouteOptions for Service {
 
     /// Compresses responses with gzip.
     COMPRESS = "mesh.route.compress" => compress: bool {
-        since: 3,
+        since: 4,
         parse: Value::switch => "`on`, `off`",
         default: false => "`off`",
         if_invalid: false => "disabled routes",
@@ -104,7 +104,7 @@ crate::labels!(RouteOptions for Service {
 
     /// Keeps each client on one task with a cookie.
     STICKY_COOKIE = "mesh.route.sticky-cookie" => sticky_cookie: Option<String> {
-        since: 3,
+        since: 4,
         parse: |value| optional(value, syntax::cookie) => "The name of the cookie",
         default: None => "`off`",
         if_invalid: None => "disabled routes",
@@ -112,7 +112,7 @@ crate::labels!(RouteOptions for Service {
 
     /// Limits the size of a request body.
     BODY_LIMIT = "mesh.route.body-limit" => body_limit: Option<u64> {
-        since: 3,
+        since: 4,
         parse: |value| optional(value, syntax::size) => "A number of bytes, optionally followed by `K`, `M` or `G`",
         default: None => "`off`",
         if_invalid: None => "disabled routes",
@@ -120,7 +120,7 @@ crate::labels!(RouteOptions for Service {
 
     /// Selects the protocol between the gateway and the tasks. A task's certificate is not verified.
     BACKEND = "mesh.route.backend" => backend: BackendProtocol {
-        since: 3,
+        since: 4,
         parse: syntax::backend => "`http`, `h2c`, `https`",
         default: BackendProtocol::Http => "`http`",
         if_invalid: BackendProtocol::Http => "disabled routes",
@@ -128,7 +128,7 @@ crate::labels!(RouteOptions for Service {
 
     /// Writes a line for each request to the gateway's log.
     ACCESS_LOG = "mesh.route.access-log" => access_log: bool {
-        since: 3,
+        since: 4,
         parse: Value::switch => "`on`, `off`",
         default: false => "`off`",
         if_invalid: false => "disabled routes",
@@ -136,7 +136,7 @@ crate::labels!(RouteOptions for Service {
 
     /// Serves the host with the PEM certificate chain and private key in a secret.
     CERTIFICATE = "mesh.route.certificate" => certificate: Option<String> {
-        since: 3,
+        since: 4,
         parse: |value| optional(value, syntax::secret) => "The name of a secret",
         default: None => "`off`",
         if_invalid: None => "disabled routes",

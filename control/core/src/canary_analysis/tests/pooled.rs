@@ -132,15 +132,6 @@ fn canary_is_held_without_advice_to_wait_if_callers_never_reconnect() {
 }
 
 #[test]
-fn bad_release_is_neither_promoted_nor_reported_as_withdrawn_in_old_cluster() {
-    let (mut release, mut pool) = (Release::new(0), Pool::new((8, 100)));
-    release.analyzer.can_withdraw = false;
-    let reply = |_: &mut Release, _, version| if version == NEW { Reply::NotFound } else { Reply::Good };
-    assert_eq!(release.run(400, |it| pool.send(it, reply)), Verdict::Inconclusive);
-    assert!(!release.analysis.is_withdrawn());
-}
-
-#[test]
 fn latency_is_compared_with_earlier_traffic_if_old_version_is_idle() {
     for (reply, expected) in [(Reply::Good, Verdict::Passed), (Reply::Slow, Verdict::Inconclusive)] {
         let (mut release, mut pool) = (Release::new(0), Pool::new((1, u64::MAX)));

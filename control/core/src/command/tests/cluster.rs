@@ -156,25 +156,25 @@ fn supporting(number: u32, min: u16, max: u16) -> JoinNode {
 #[test]
 fn upgrade_is_finalized_only_when_every_node_supports_it() {
     let mut fixture = Fixture { store: Store::default(), entropy: Seeded(3) };
-    let init = InitCluster { node: supporting(1, 1, 1), ..init_request() };
+    let init = InitCluster { node: supporting(1, 4, 4), ..init_request() };
     fixture.apply(&init_cluster(&fixture.store, init, AT, &mut Seeded(1)).unwrap());
     assert_eq!(finalize_upgrade(&fixture.store, AT).unwrap().writes, []);
-    for request in [supporting(2, 1, 3), supporting(3, 1, 1)] {
+    for request in [supporting(2, 4, 6), supporting(3, 4, 4)] {
         fixture.apply(&join_node(&fixture.store, request, AT).unwrap());
     }
     let refusal = finalize_upgrade(&fixture.store, AT).unwrap_err().to_string();
-    assert!(refusal.contains("do not support cluster version 2: n1, n3."), "{refusal}");
+    assert!(refusal.contains("do not support cluster version 5: n1, n3."), "{refusal}");
 
     fixture.apply(&leave_cluster(&fixture.store, NodeId::from_bits(3), false, &NONE_REACHABLE, AT).unwrap());
-    fixture.apply(&rejoin_node(&fixture.store, supporting(1, 1, 2), &NONE_REACHABLE, AT).unwrap());
+    fixture.apply(&rejoin_node(&fixture.store, supporting(1, 4, 5), &NONE_REACHABLE, AT).unwrap());
     fixture.apply(&finalize_upgrade(&fixture.store, AT).unwrap());
-    assert_eq!(fixture.store.cluster_version(), 2);
+    assert_eq!(fixture.store.cluster_version(), 5);
 
     for (request, advice) in
-        [(supporting(4, 1, 1), "install a newer"), (supporting(4, 3, 4), "install an older")]
+        [(supporting(4, 4, 4), "install a newer"), (supporting(4, 6, 7), "install an older")]
     {
         let refusal = join_node(&fixture.store, request, AT).unwrap_err().to_string();
-        assert!(refusal.contains("cluster version 2") && refusal.contains(advice), "{refusal}");
+        assert!(refusal.contains("cluster version 5") && refusal.contains(advice), "{refusal}");
     }
-    assert!(rejoin_node(&fixture.store, supporting(3, 1, 1), &NONE_REACHABLE, AT).is_err());
+    assert!(rejoin_node(&fixture.store, supporting(3, 4, 4), &NONE_REACHABLE, AT).is_err());
 }

@@ -81,19 +81,11 @@ fn invalid_stored_labels_fail_closed_and_are_reported() {
 }
 
 #[test]
-fn retired_label_can_be_kept_but_not_added() {
-    let key = &["mesh.socket-lb"];
-    let (mut fixture, id) = stored_service(key, "on");
-    fixture.update(id, |spec| spec.mode = ServiceMode::Replicated { replicas: 2 }).unwrap();
-    assert_eq!(fixture.store.service(id).unwrap().spec.labels.check_request(), Ok(()));
-    let found = LabelFindings::of(&fixture.store);
-    assert_eq!((found.retired.len(), found.invalid.len()), (1, 0));
-
-    fixture.update(id, |spec| spec.labels = Parsed::default()).unwrap();
-    for refusal in [
-        fixture.update(id, |spec| spec.labels = labels(key, "on")).unwrap_err(),
-        fixture.service(ServiceSpec { labels: labels(key, "on"), ..service_spec("new", 1) }).unwrap_err(),
-    ] {
-        assert!(refusal.to_string().contains("sockmap redirect has been removed"), "{refusal}");
-    }
+fn label_of_later_cluster_version_is_refused() {
+    let (mut fixture, id) = stored_service(&[], "");
+    let version = crate::version::FIRST_VERSION - 1;
+    let cluster = Cluster { version, ..Cluster::clone(fixture.store.cluster().unwrap()) };
+    replay(&mut fixture, Write::update(cluster.into()));
+    let refusal = fixture.update(id, |spec| spec.labels = labels(&[label::ALLOW], "none")).unwrap_err();
+    assert!(refusal.to_string().contains("uses a feature of cluster version 4"), "{refusal}");
 }

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::label;
-use crate::version::VersionRange;
 
 fn labelled(key: &str, value: &str) -> ServiceSpec {
     let mut spec = publishing("web", &[port(8080, PublishMode::Ingress, Protocol::Tcp)]);
@@ -31,29 +30,6 @@ fn invalid_policy_labels_are_rejected() {
     }
     assert!(set_default(&Fixture::new(), "enforce").is_err());
     assert!(set_default(&Fixture::new(), "deny").is_ok());
-}
-
-#[test]
-fn policy_needs_cluster_version_2() {
-    let mut fixture = Fixture { store: Store::default(), entropy: Seeded(3) };
-    let mut init = init_request();
-    init.node.description.versions = VersionRange { min: 1, max: 1 };
-    fixture.apply(&init_cluster(&fixture.store, init, AT, &mut Seeded(1)).unwrap());
-    let refusals = [
-        fixture.service(labelled(label::ALLOW, "none")).unwrap_err(),
-        set_default(&fixture, "deny").unwrap_err(),
-    ];
-    for refusal in refusals {
-        assert!(refusal.to_string().contains("a feature of cluster version 2"), "{refusal}");
-    }
-}
-
-#[test]
-fn internet_rule_needs_cluster_version_3() {
-    let validate =
-        |version| crate::command::validate::service(&mut labelled(label::EGRESS, "internet"), None, version);
-    assert!(validate(2).unwrap_err().to_string().contains("a feature of cluster version 3"));
-    validate(3).unwrap();
 }
 
 #[test]

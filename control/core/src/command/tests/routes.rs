@@ -100,7 +100,6 @@ fn invalid_routes_are_refused() {
     }
     assert_refused(fixture.service(routed("new", ".compress=on")), "applies to no route");
     let mut on_host = routed("new", "https=a:80");
-    assert_refused(validate::service(&mut on_host, None, 2), "cluster version 3");
     on_host.task.container.options.host_network = true;
     assert_refused(fixture.service(on_host), "host network");
 }

@@ -20,7 +20,7 @@ fn switch(cluster: &mut VirtualCluster, mode: &str) -> Result<Stage, Refusal> {
 }
 
 fn report(cluster: &mut VirtualCluster, number: u128, info: &EngineInfo) {
-    cluster.describe(node(number), |reported| reported.engine_labels = info.to_labels());
+    cluster.describe(node(number), |reported| *reported.engine = info.clone());
     cluster.run_for(SOON);
     cluster.check_assignments();
 }
@@ -89,24 +89,6 @@ fn stuck_encryption_switch_can_be_reversed() {
     apply(&mut cluster, vec![]);
     assert_eq!(switch(&mut cluster, "off"), Ok(Stage::Releasing));
     assert_eq!(switch(&mut cluster, "on"), Ok(Stage::Encrypting));
-}
-
-#[test]
-fn encryption_needs_cluster_version_3() {
-    let mut init = init_request();
-    (init.node.description.versions.max, init.node.addr) = (2, [8, 8, 8, 8].into());
-    let mut cluster = VirtualCluster::with(init, 1, 1);
-    assert!(switch(&mut cluster, "on").unwrap_err().to_string().contains("cluster version 3"));
-    assert_eq!(peer_addresses(&mut cluster), 0);
-    cluster.describe(node(1), |reported| reported.versions.max = 3);
-    cluster.run_for(SOON);
-    cluster.commit(&command::finalize_upgrade(&cluster.store, cluster.now).unwrap()).unwrap();
-    assert_eq!((peer_addresses(&mut cluster), cluster.store.encryption()), (1, Stage::Off));
-}
-
-fn peer_addresses(cluster: &mut VirtualCluster) -> usize {
-    cluster.run_for(SOON);
-    peer(cluster, 1).addresses.len()
 }
 
 #[test]
@@ -195,7 +177,7 @@ fn public_key_of_another_node_is_ignored() {
     report(&mut cluster, 1, &EngineInfo::default());
     report(&mut cluster, 2, &key("IA="));
     let mut join = join_request(3);
-    join.description.engine_labels = key("AA=").to_labels();
+    *join.description.engine = key("AA=");
     cluster.join(join).unwrap();
     cluster.run_for(SOON);
     assert_eq!([1, 2, 3].map(|number| peer(&cluster, number).public_keys.len()), [1, 0, 0]);

@@ -111,15 +111,15 @@ fn node_description_is_truncated_and_sanitized() {
         reported.os = "linux\n".to_owned();
         reported.arch = "x".repeat(1 << 20);
         reported.engine_version = "y".repeat(4 << 20);
-        reported.engine_labels = [("disk".to_owned(), "ssd\x1b[31m".to_owned())].into();
+        reported.engine.runtime = Some("runc\x1b[31m".to_owned());
     });
     cluster.report_unschedulable(node(1), &"full\n".repeat(1 << 20));
     cluster.run_for(SOON);
-    let NodeDescription { hostname, os, arch, engine_version, engine_labels, .. } =
+    let NodeDescription { hostname, os, arch, engine_version, engine, .. } =
         &cluster.node(node(2)).description;
     assert_eq!((hostname.as_str(), os.as_str()), ("n2--2K-forged---Ready", "linux "));
     assert_eq!((arch.len(), engine_version.len()), (64, 64));
-    assert_eq!(engine_labels["disk"], "ssd [31m");
+    assert_eq!(engine.runtime.as_deref(), Some("runc [31m"));
     let message = &cluster.node(node(1)).status.message;
     assert_eq!((message.len(), message.contains('\n')), (1024, false));
 }
@@ -166,8 +166,8 @@ fn leader_limits_how_often_node_descriptions_are_written() {
 #[test]
 fn join_rejects_address_of_existing_node() {
     let mut cluster = VirtualCluster::new(2, 1);
-    let public = ("published-on".to_owned(), "172.17.0.1,203.0.113.2".to_owned());
-    cluster.describe(node(2), |reported| reported.engine_labels = [public.clone()].into());
+    let public = [[172, 17, 0, 1].into(), [203, 0, 113, 2].into()];
+    cluster.describe(node(2), |reported| reported.engine.published_on = public.to_vec());
     cluster.run_for(SOON);
     let advertised = command::JoinNode { addr: cluster.node(node(2)).status.addr, ..join_request(3) };
     let further = command::JoinNode { data_path_addr: [203, 0, 113, 2].into(), ..join_request(3) };

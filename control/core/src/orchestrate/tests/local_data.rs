@@ -3,11 +3,9 @@
 use super::volume_scopes::{cluster, mounting};
 use super::volumes::{only, set_env};
 use super::*;
-use crate::command::finalize_upgrade;
 use crate::label::{PIN_DIRECTORIES, REUSE_ANONYMOUS_VOLUMES};
 use crate::object::LocalData;
 use crate::spec::{Mount, MountSource, Propagation, Resources, ServiceSpec, UpdateOrder};
-use crate::testing::init_request;
 
 const LOCAL: LocalData = LocalData { directories: 1, has_anonymous_volumes: true };
 
@@ -96,28 +94,11 @@ fn pinned_replica_waits_for_its_node_until_user_releases_it() {
 }
 
 #[test]
-fn shared_directories_and_existing_services_are_not_pinned() {
+fn shared_directories_are_not_pinned() {
     let mut cluster = cluster();
     let (service, first) = start(&mut cluster, with_directory(service_spec("db", 1)), LocalData::default());
     drain(&mut cluster, &first);
     assert_ne!(settled(&mut cluster, service).node, first.node);
-
-    let mut init = init_request();
-    init.node.description.versions.max = 2;
-    let mut cluster = VirtualCluster::with(init, 3, 7);
-    let (service, _) = start(&mut cluster, with_directory(service_spec("db", 1)), LOCAL);
-    cluster.describe(node(1), |description| description.versions.max = 3);
-    cluster.run_for(SOON);
-    cluster.commit(&finalize_upgrade(&cluster.store, cluster.now).unwrap()).unwrap();
-    set_env(&mut cluster, service, "A=1");
-    let second = settled(&mut cluster, service);
-    drain(&mut cluster, &second);
-    assert_ne!(settled(&mut cluster, service).node, second.node);
-    assert!(cluster.store.service(service).unwrap().unpinned_directory_warning().unwrap().contains("/srv"));
-    set_label(&mut cluster, service, PIN_DIRECTORIES, "on");
-    let third = only(&cluster, service);
-    drain(&mut cluster, &third);
-    assert_eq!(settled(&mut cluster, service).id, third.id);
 }
 
 #[test]

@@ -286,8 +286,8 @@ const BREACHES: [Breach; 5] = [
     ("node.role == worker", |cluster, on| {
         cluster.update_node(on, |spec| spec.role = crate::spec::Role::Manager).unwrap();
     }),
-    ("engine.labels.disk != slow", |cluster, on| {
-        cluster.describe(on, |it| drop(it.engine_labels.insert("disk".to_owned(), "slow".to_owned())));
+    ("engine.labels.runtime != docker", |cluster, on| {
+        cluster.describe(on, |it| it.engine.runtime = Some("docker".to_owned()));
     }),
     ("node.platform.arch == x86_64", |cluster, on| {
         cluster.describe(on, |description| "aarch64".clone_into(&mut description.arch));

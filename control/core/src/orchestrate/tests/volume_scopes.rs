@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use super::volumes::{only, set_env, with_volume};
 use super::*;
-use crate::command::{finalize_upgrade, run_job, share_volume, volume_warnings};
+use crate::command::{run_job, share_volume, volume_warnings};
 use crate::label::{SCHEDULE, VOLUME_SCOPE, VolumeScope};
 use crate::object::{MovePhase, UpdateState};
 use crate::spec::{Mount, MountSource, ServiceSpec, UpdateOrder};
-use crate::testing::{init_request, volume};
+use crate::testing::volume;
 
 pub(super) fn mounting(name: &str, replicas: u32, volumes: &[&str]) -> ServiceSpec {
     let mut spec = service_spec(name, replicas);
@@ -169,24 +169,20 @@ fn start_first_with_writable_volume_gets_warning() {
 }
 
 #[test]
-fn upgrade_neither_moves_nor_merges_volumes() {
-    let mut init = init_request();
-    init.node.description.versions.max = 2;
-    let mut cluster = VirtualCluster::with(init, 3, 7);
+fn existing_volumes_are_neither_moved_nor_merged() {
+    let mut cluster = VirtualCluster::new(3, 7);
     cluster.moves_volumes = true;
-    let [one, two, three] = [1, 2, 3].map(NodeId::from_bits);
+    let [two, three] = [2, 3].map(NodeId::from_bits);
+    for (node, name, data) in [(two, "rows", 7), (two, "data", 8), (three, "data", 9)] {
+        cluster.disk(node).get_or_create(name).data = data;
+    }
+    cluster.run_for(secs(30));
     cluster.create_service(on(two, mounting("db", 1, &["rows"]))).unwrap();
     cluster.create_service(on(two, mounting("app", 1, &["data"]))).unwrap();
     cluster.create_service(on(three, mounting("web", 1, &["data"]))).unwrap();
-    cluster.run_for(SOON);
-    cluster.disk(two).get("rows").unwrap().data = 7;
-    let before: Vec<_> = cluster.store.tasks().cloned().collect();
-
-    cluster.describe(one, |description| description.versions.max = 3);
-    cluster.run_for(SOON);
-    cluster.commit(&finalize_upgrade(&cluster.store, cluster.now).unwrap()).unwrap();
     cluster.run_for(secs(30));
-    assert_eq!(cluster.store.tasks().cloned().collect::<Vec<_>>(), before);
+    assert_eq!([two, three].map(|node| cluster.running_on(node).len()), [2, 1]);
+    assert_eq!([two, three].map(|node| cluster.disk(node).get("data").unwrap().data), [8, 9]);
     let rows = *cluster.disk(two).get("rows").unwrap();
     assert_eq!((rows.data, rows.copy.stamp), (7, cluster.store.cluster_volume("rows").unwrap().stamp));
     let warning = cluster.store.split_volume_warning(cluster.store.volume("data").unwrap()).unwrap();

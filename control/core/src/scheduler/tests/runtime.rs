@@ -1,27 +1,25 @@
 //! Tests the scheduling of tasks that use the host network or options that only some container runtimes support.
 
 use super::*;
-use crate::engine_info::EngineInfo;
-use crate::label::Parsed;
 use crate::runtime_support::{Feature, RuntimeSupport};
 use crate::spec::{ContainerOptions, LogDriver, MountSource};
 use crate::testing::volume;
 
 type Change = fn(&mut ContainerOptions);
 
-fn labels(log: &[&str], volume: &[&str], features: &[(Feature, bool)]) -> Parsed<EngineInfo> {
-    EngineInfo { support: RuntimeSupport::new(log, volume, features), ..EngineInfo::default() }.to_labels()
-}
-
 /// Returns a cluster of two nodes whose container runtimes lack the optional features, such as host networking and
 /// AppArmor.
 fn limited_cluster() -> VirtualCluster {
     let features =
         [Feature::ExtendedLogOptions, Feature::VolumeSubpath, Feature::HostNetwork, Feature::AppArmor];
-    let limited = labels(&["syslog"], &["local", "sshfs:latest"], &features.map(|feature| (feature, false)));
+    let limited = RuntimeSupport::new(
+        &["syslog"],
+        &["local", "sshfs:latest"],
+        &features.map(|feature| (feature, false)),
+    );
     let mut cluster = VirtualCluster::new(2, 1);
     for number in [1, 2] {
-        cluster.describe(node(number), |description| description.engine_labels = limited.clone());
+        cluster.describe(node(number), |description| description.engine.support = limited.clone());
     }
     cluster.run_for(SOON);
     cluster
@@ -56,8 +54,8 @@ fn task_stays_pending_until_a_node_supports_its_container_options() {
         let mut cluster = limited_cluster();
         let service = create(&mut cluster, "web", 2, |spec| change(&mut spec.task.container.options));
         assert_eq!(explained(&cluster, service), format!("no suitable node ({reason} on 2 nodes)"));
-        let capable = labels(&["gelf", "syslog"], &["local", "rexray"], &[]);
-        cluster.describe(node(2), |description| description.engine_labels = capable);
+        let capable = RuntimeSupport::new(&["gelf", "syslog"], &["local", "rexray"], &[]);
+        cluster.describe(node(2), |description| description.engine.support = capable);
         cluster.run_for(SOON);
         assert_eq!(placed(&cluster, service), [(2, 2)].into(), "{reason}");
     }

@@ -203,3 +203,11 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn snapshot_of_unsupported_release_is_not_reported_as_corrupt() {
+    assert_eq!(
+        Store::from_snapshot(include_bytes!("snapshot-0.3.0.cbor")).unwrap_err(),
+        DecodeError::Obsolete
+    );
+}

@@ -2,6 +2,7 @@
 //!
 //! The fixtures are in `tests/formats/VERSION`. `make fixtures` writes them for the current version.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -13,9 +14,9 @@ use crate::id::SecretKind;
 use crate::spec::{FileTarget, SecretReference};
 use crate::testing::{VirtualCluster, volume};
 
-/// Writes the fixture files to the directory `release`. They come from a cluster with one service, which uses a
+/// Returns the name and the contents of each fixture file. They come from a cluster with one service, which uses a
 /// network, a port, a volume and a secret and has been updated once.
-fn write_fixtures(release: &Path) {
+fn fixtures() -> BTreeMap<&'static str, Vec<u8>> {
     let mut cluster = VirtualCluster::new(2, 1);
     let network = cluster.create_network(network_spec("net")).unwrap();
     let key = ContentSpec { name: "key".parse().unwrap(), labels: [].into(), data: Data::new(*b"data") };
@@ -39,32 +40,42 @@ fn write_fixtures(release: &Path) {
         Write::update(Object::Service(store.service(service).unwrap().clone())),
         Write::Delete { key: Key::Task(task.id), expect: Expect::Any },
     ];
-    fs::write(release.join("snapshot.cbor"), store.to_snapshot()).unwrap();
-    fs::write(release.join("transaction.cbor"), Transaction { at: AT, writes }.to_bytes()).unwrap();
-    fs::write(release.join("assignments.cbor"), mesh_encoding::encode(&assignments)).unwrap();
-    fs::write(release.join("assignments.sha256"), assignments.digest()).unwrap();
+    BTreeMap::from([
+        ("snapshot.cbor", store.to_snapshot()),
+        ("transaction.cbor", Transaction { at: AT, writes }.to_bytes()),
+        ("assignments.cbor", mesh_encoding::encode(&assignments)),
+        ("assignments.sha256", assignments.digest().to_vec()),
+    ])
 }
 
 #[test]
 fn state_is_compatible_with_release_fixtures() {
+    // Check the fixtures that a release would record now, so that this test also works before the first release.
+    let current = fixtures();
+    check(|name| current[name].clone());
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats");
     if std::env::var_os("MESH_UPDATE_FIXTURES").is_some() {
-        write_fixtures(&releases.join(env!("CARGO_PKG_VERSION")));
+        for (name, bytes) in current {
+            fs::write(releases.join(env!("CARGO_PKG_VERSION")).join(name), bytes).unwrap();
+        }
     }
-    for release in fs::read_dir(releases).unwrap() {
-        let release = release.unwrap().path();
+    for release in fs::read_dir(releases).unwrap().map(|it| it.unwrap().path()).filter(|it| it.is_dir()) {
         println!("checking {}", release.display());
-        let read = |name| fs::read(release.join(name)).unwrap();
-        let mut store = Store::from_snapshot(&read("snapshot.cbor")).unwrap();
-        assert_eq!(store.to_snapshot(), read("snapshot.cbor"));
-        assert_eq!(store.find_service("web").unwrap().spec.task.container.env, ["A=1"]);
-
-        let transaction = Transaction::from_bytes(&read("transaction.cbor")).unwrap();
-        assert_eq!(transaction.to_bytes(), read("transaction.cbor"));
-        store.apply(store.index() + 1, &transaction).unwrap();
-
-        let assignments: AssignmentSet = mesh_encoding::decode(&read("assignments.cbor")).unwrap();
-        assert_eq!(mesh_encoding::encode(&assignments), read("assignments.cbor"));
-        assert_eq!(assignments.digest()[..], read("assignments.sha256"));
+        check(|name| fs::read(release.join(name)).unwrap());
     }
+}
+
+/// Decodes the fixture files that `read` returns, and asserts that encoding them again yields the same bytes.
+fn check(read: impl Fn(&str) -> Vec<u8>) {
+    let mut store = Store::from_snapshot(&read("snapshot.cbor")).unwrap();
+    assert_eq!(store.to_snapshot(), read("snapshot.cbor"));
+    assert_eq!(store.find_service("web").unwrap().spec.task.container.env, ["A=1"]);
+
+    let transaction = Transaction::from_bytes(&read("transaction.cbor")).unwrap();
+    assert_eq!(transaction.to_bytes(), read("transaction.cbor"));
+    store.apply(store.index() + 1, &transaction).unwrap();
+
+    let assignments: AssignmentSet = mesh_encoding::decode(&read("assignments.cbor")).unwrap();
+    assert_eq!(mesh_encoding::encode(&assignments), read("assignments.cbor"));
+    assert_eq!(assignments.digest()[..], read("assignments.sha256"));
 }

@@ -282,27 +282,20 @@ impl Reconciler {
         } else if self.ring.due_in(self.rotation, now()) == Some(Duration::ZERO) {
             self.ring = publish(self.ring.rotated(rand::random()), &self.file, &self.describer);
         }
-        let launch = Launch::new(self.control.clone(), &desired.settings);
+        let launch = Launch::new(self.control.clone());
         if !self.held_port.is_empty() {
             // Release the port after the server has bound it, but before the server expects a datagram.
             self.server.publish(launch.clone(), Arc::default()).await?;
             self.held_port.clear();
         }
-        Ok(self.server.publish(launch, Arc::new(self.settings(desired))).await?)
-    }
-
-    fn settings(&self, desired: &DesiredEncryption) -> Settings {
-        let mut settings = Settings { keys: self.ring.keys.clone(), ..desired.settings.clone() };
-        for (number, peer) in settings.peers.iter_mut().filter(|(_, peer)| peer.is_legacy) {
-            peer.mtu = self.paths.borrow().get(number).and_then(|path| path.mtu).unwrap_or(peer.mtu);
-        }
-        settings
+        let settings = Settings { keys: self.ring.keys.clone(), ..desired.settings.clone() };
+        Ok(self.server.publish(launch, Arc::new(settings)).await?)
     }
 }
 
-/// Returns the state of each desired tunnel that has probes. The state is unknown if the server does not report it.
+/// Returns the state of each desired tunnel. The state is unknown if the server does not report it.
 fn probed(desired: Option<&DesiredEncryption>, sessions: &Sessions) -> Status {
-    let peers = desired.iter().flat_map(|it| &it.settings.peers).filter(|(_, peer)| !peer.is_legacy);
+    let peers = desired.iter().flat_map(|it| it.settings.peers.keys());
     let status = |number| sessions.as_ref().ok().and_then(|all| all.get(number)).copied().unwrap_or_default();
-    peers.map(|(number, _)| (*number, status(number))).collect()
+    peers.map(|number| (*number, status(number))).collect()
 }

@@ -1,4 +1,4 @@
-//! Builds the description that this node reports to the managers: host name, platform, resources, engine labels, routes
+//! Builds the description that this node reports to the managers: host name, platform, resources, engine state, routes
 //! and listening ports.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use ipnet::{IpNet, Ipv4Net};
 use mesh_core::encryption::is_assigned_number;
 use mesh_core::engine_info::EngineInfo;
-use mesh_core::label::Parsed;
 use mesh_core::object::{NodeDescription, VolumeReport};
 use mesh_core::spec::{GenericAmount, ResourceAmount};
 use mesh_core::version::VersionRange;
@@ -57,14 +56,11 @@ impl Describer {
         }
     }
 
-    /// Returns the facts that this node reports about itself, as Docker's engine labels.
-    pub fn engine_labels(&self) -> Parsed<EngineInfo> {
-        self.engine.lock().unwrap_or_else(PoisonError::into_inner).to_labels()
-    }
-
-    /// Returns [`Self::describe`] with the node's interface addresses, which only a session reports.
-    pub(crate) fn describe_for_session(&self) -> NodeDescription {
-        NodeDescription { addresses: addresses(), ..self.describe() }
+    /// Returns the facts that this node reports about itself.
+    pub fn engine(&self) -> EngineInfo {
+        let mut engine = self.engine.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        engine.sanitize();
+        engine
     }
 
     /// Returns the current description of this node. Blocks while reading `/proc`.
@@ -77,11 +73,11 @@ impl Describer {
             generic: self.generic.clone(),
             versions: VersionRange::SUPPORTED,
             engine_version: env!("CARGO_PKG_VERSION").to_owned(),
-            engine_labels: self.engine_labels(),
+            engine: Box::new(self.engine()),
             routes: routes(&read("/proc/net/route")),
             listening: listening::now(),
             volumes: None,
-            addresses: Vec::new(),
+            addresses: addresses(),
         }
     }
 }
@@ -96,7 +92,7 @@ pub fn hostname() -> String {
 }
 
 /// Returns the IPv4 addresses at which other machines may reach this node, in ascending order.
-pub fn addresses() -> Vec<Ipv4Addr> {
+fn addresses() -> Vec<Ipv4Addr> {
     let all = getifaddrs().inspect_err(|error| tracing::warn!(%error, "cannot list the node's addresses"));
     let ipv4 = all.into_iter().flatten().filter_map(|it| Some(it.address?.as_sockaddr_in()?.ip()));
     let found: BTreeSet<_> = ipv4

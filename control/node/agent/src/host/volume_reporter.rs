@@ -4,8 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::assignment::NodeRoleSpec;
-use mesh_core::object::VOLUME_IDENTITY_VERSION;
 use mesh_runtime::volume::anonymous::{Histories, Pruner};
 use mesh_runtime::volume::{Volumes, report};
 use tokio::sync::oneshot;
@@ -21,22 +19,14 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before a failed listing is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Reports the volumes through `describer` until `stop` is cancelled. Waits for a cluster version at which every
-/// manager can decode the report.
+/// Reports the volumes through `describer` until `stop` is cancelled.
 pub async fn run(
     describer: Describer,
     volumes: Arc<dyn Volumes>,
     agent: AgentHandle,
     stop: CancellationToken,
 ) {
-    let mut role_spec = agent.role_spec.clone();
     let scan = async {
-        let is_supported = |spec: &Option<NodeRoleSpec>| {
-            spec.as_ref().is_some_and(|spec| spec.cluster_version >= VOLUME_IDENTITY_VERSION)
-        };
-        if role_spec.wait_for(is_supported).await.is_err() {
-            return;
-        }
         tokio::join!(keep_reporting(&describer, &*volumes), keep_pruning(&agent, &*volumes));
     };
     stop.run_until_cancelled(scan).await;

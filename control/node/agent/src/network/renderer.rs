@@ -101,8 +101,7 @@ impl NetworkRenderer {
         let endpoints = pick(&set.endpoints, self.locations.values().filter_map(BTreeSet::first));
         let old_summary =
             std::mem::replace(&mut self.summary, AssignmentSet { endpoints, ..without_services(set) });
-        let has_same_encryption = (old.settings.encryption, old.role_spec.cluster_version)
-            == (set.settings.encryption, set.role_spec.cluster_version);
+        let has_same_encryption = old.settings.encryption == set.settings.encryption;
         let is_local = |old: &LocalFacts| {
             (&old.node, &old.peers, &old.dead_tunnels) == (&facts.node, &facts.peers, &facts.dead_tunnels)
                 && changes.peers.is_empty()
@@ -153,7 +152,6 @@ impl NetworkRenderer {
 fn without_services(set: &AssignmentSet) -> AssignmentSet {
     let (peers, networks) = (Arc::clone(&set.peers), set.networks.clone());
     let mut copy = AssignmentSet { settings: set.settings, peers, networks, ..AssignmentSet::default() };
-    copy.role_spec.cluster_version = set.role_spec.cluster_version;
     copy.managers.clone_from(&set.managers);
     copy
 }

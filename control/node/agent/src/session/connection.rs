@@ -144,7 +144,7 @@ impl<'a> Connection<'a> {
                 },
                 _ = timers.description_refresh.tick(), if self.refresh.is_empty() => {
                     let describer = self.keeper.settings.describer.clone();
-                    self.refresh.spawn_blocking_on(move || describer.describe_for_session(), &priority::normal());
+                    self.refresh.spawn_blocking_on(move || describer.describe(), &priority::normal());
                 }
                 Ok(()) = addresses.changed() => send(&to, self.hello(None)).await?,
                 Ok(()) = volumes.changed() => send(&to, self.hello(None)).await?,
@@ -206,11 +206,7 @@ impl<'a> Connection<'a> {
     fn hello(&self, held: Option<AssignmentDigest>) -> agent_message::Kind {
         let addresses = *self.keeper.settings.addresses.borrow();
         let volumes = self.keeper.settings.describer.volumes.borrow().clone();
-        let mut description = NodeDescription { volumes, ..self.described.clone() };
-        if description.volumes.is_none() {
-            // The volume report exists only from cluster version 3, before which a manager may refuse the addresses.
-            description.addresses.clear();
-        }
+        let description = NodeDescription { volumes, ..self.described.clone() };
         agent_message::Kind::Hello(Hello {
             description: Some(envelope::seal(&description)),
             advertise_addr: addresses.advertise.to_string(),
@@ -235,11 +231,11 @@ impl<'a> Connection<'a> {
     fn scan_ports(&mut self) {
         let previous = self.described.clone();
         let describer = self.keeper.settings.describer.clone();
-        // Send the manager the node's current engine labels as well as the listening ports. The labels contain this
-        // node's public keys for encrypted traffic, and other nodes may be waiting for those keys.
+        // Send the engine's state as well as the listening ports, because other nodes may be waiting for this node's
+        // public keys.
         let scan = move || NodeDescription {
             listening: listening::now(),
-            engine_labels: describer.engine_labels(),
+            engine: Box::new(describer.engine()),
             ..previous
         };
         self.refresh.spawn_blocking_on(scan, &priority::normal());

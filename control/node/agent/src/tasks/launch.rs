@@ -80,7 +80,7 @@ pub fn launch(task: &Task, node: &NodeFacts, set: &AssignmentSet) -> Result<Task
         host_ports: task.host_ports.clone(),
         standalone: None,
         stamps: task.stamps.clone(),
-        volume_creator: set.settings.task_history_limit.map(|_| task.anonymous_volume_creator()),
+        volume_creator: Some(task.anonymous_volume_creator()),
         files,
     })
 }

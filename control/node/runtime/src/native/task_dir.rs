@@ -201,16 +201,3 @@ impl TaskDir {
         remove_file(&self.file("shim.json"))
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// If this test fails after a field was added, give the field a serde default. The test also protects the Docker
-    /// runtime's records, because they embed [`TaskLaunch`] too.
-    #[test]
-    fn task_record_of_first_release_is_readable() {
-        let record: TaskRecord = serde_json::from_str(include_str!("task_dir/record-0.2.0.json")).unwrap();
-        assert_eq!((record.format, record.launch.networks.len()), (FORMAT, 2));
-    }
-}

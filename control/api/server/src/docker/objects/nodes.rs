@@ -48,7 +48,7 @@ fn matches(node: &Node, filters: &Filters) -> bool {
         && filters.any("name", |name| node.description.hostname.starts_with(name.as_str()))
         && filters.any("role", |role| node.spec.role.as_str() == role)
         && filters.any("membership", |membership| membership == "accepted")
-        && filters.labels("label", &node.description.engine_labels)
+        && filters.labels("label", &node.description.engine.labels())
         && filters.labels("node.label", &node.spec.labels)
 }
 

@@ -78,7 +78,6 @@ fn in_deployment(
 fn all_warnings(image_warning: Option<String>, wanted: &ServiceSpec, store: &Store) -> Vec<String> {
     let mut all: Vec<_> = image_warning.into_iter().chain(service::warnings(wanted)).collect();
     let labels = Parsed::<ServiceValues>::from(wanted.labels.clone());
-    all.extend(labels.problems().map(|problem| problem.to_string()));
     all.extend(
         policy::unknown_callers(store, labels.parsed()).iter().map(|name| unknown_caller_warning(name)),
     );

@@ -110,7 +110,7 @@ impl<'a> Route<'a> {
 
     /// Returns whether the connection goes to another backend if the encrypted tunnel to a backend is dead.
     pub fn avoids_dead_tunnels(&self) -> bool {
-        self.is_balanced && self.store.cluster_version() >= mesh_core::encryption::ENCRYPTION_VERSION
+        self.is_balanced
     }
 
     fn zone_of(&self, node: Option<NodeId>) -> Option<&'a String> {
@@ -139,11 +139,7 @@ pub fn healthy<'a>(store: &'a Store, service: &Service) -> impl Iterator<Item = 
         task.node.and_then(|node| store.node(node)).is_some_and(|node| !node.status.state.is_down_or_left())
     };
     let has_healthy = store.service_tasks(service.id).any(|task| task.accepts_connections() && is_up(task));
-    let is_backend = if has_healthy || !store.tracks_releases() {
-        Task::accepts_connections
-    } else {
-        Task::is_last_resort
-    };
+    let is_backend = if has_healthy { Task::accepts_connections } else { Task::is_last_resort };
     store.service_tasks(service.id).map(AsRef::as_ref).filter(move |task| is_backend(task) && is_up(task))
 }
 
@@ -279,7 +275,7 @@ fn balancing_note(store: &Store, caller: &Task, service: &Service, port: Port, i
         return String::new();
     };
     let name = &node.description.hostname;
-    match node.description.engine_labels.parsed().request_proxy {
+    match node.description.engine.request_proxy {
         _ if !is_vip => "; a task's own address bypasses the request proxy".to_owned(),
         Some(true) => format!("; port {port} is balanced by request on {name}"),
         Some(false) => {

@@ -31,7 +31,7 @@ static LOOKUPS: Semaphore = Semaphore::const_new(8);
 
 /// Returns why the gateway of `node` is not known to serve `route`, or the fallback if `route` is `None`.
 pub fn node_problem(clients: &NodeClients, node: &Node, route: Option<&Route>) -> Option<String> {
-    let problem = match &node.description.engine_labels.parsed().gateway {
+    let problem = match &node.description.engine.gateway {
         _ if node.status.state.is_down_or_left() => "the node is down".to_owned(),
         _ if !clients.is_connected(node.id) => {
             "its meshd is not connected, so its routes may be stale".to_owned()
@@ -142,7 +142,7 @@ impl Explainer<'_> {
             self.store.gateway_nodes().any(|node| {
                 [Some(node.status.addr), node.status.nat_addr].contains(&Some(*address))
                     || node.description.addresses.iter().any(|own| own == address)
-                    || node.description.engine_labels.parsed().candidates.contains(address)
+                    || node.description.engine.candidates.contains(address)
             })
         };
         let fix = "point the name at the gateway nodes, or at a router or proxy in front of them";

@@ -13,9 +13,6 @@ use crate::observe::view::{event_name, kind_name, protocol_name, state_name};
 /// Maximum number of network flows that the API returns for one list request.
 const LIST_MAX: usize = 20_000;
 
-/// The filter with which the leader selects requests. An older node refuses it, whereas it would ignore a new field.
-const REQUESTS: &str = "requests";
-
 /// The flow filters that accept only a fixed set of values. Each entry holds a filter's name and its allowed values.
 const ENUM_FILTERS: [(&str, &[&str]); 4] = [
     ("kind", &["vip", "direct", "published", "egress"]),
@@ -69,12 +66,12 @@ impl FlowQuery {
 
     /// Parses and validates the leader's request to this node.
     pub(crate) fn of_leader(request: &FlowsRequest) -> Result<Self, FilterError> {
-        let mut filters = Filters::parse(&request.filters)?;
-        if filters.get(REQUESTS).is_none() {
-            return Self::new(filters, request.follow, Some(request.limit));
+        let filters = Filters::parse(&request.filters)?;
+        if request.requests {
+            Self::of_requests(filters)
+        } else {
+            Self::new(filters, request.follow, Some(request.limit))
         }
-        filters.remove(REQUESTS);
-        Self::of_requests(filters)
     }
 
     /// Fails if a `node` filter matches none of `nodes`.
@@ -91,10 +88,12 @@ impl FlowQuery {
     pub(super) fn request(&self, limit: usize) -> FlowsRequest {
         let mut filters = self.filters.clone();
         filters.remove("node");
-        if self.requests {
-            filters.add(REQUESTS, "true");
+        FlowsRequest {
+            filters: filters.to_json(),
+            follow: self.follow,
+            limit: limit as u64,
+            requests: self.requests,
         }
-        FlowsRequest { filters: filters.to_json(), follow: self.follow, limit: limit as u64 }
     }
 
     pub(super) fn wants_flow(&self, flow: &LiveFlow) -> bool {

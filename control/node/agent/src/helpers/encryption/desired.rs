@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use mesh_core::assignment::{AssignmentSet, EndpointView, PeerView};
-use mesh_core::encryption::{ENCRYPTION_VERSION, Stage};
+use mesh_core::encryption::Stage;
 use mesh_core::id::{NetworkId, NodeId};
 use mesh_core::object::GATEWAY_NETWORK;
 use mesh_dataplane::desired::Encryption;
@@ -27,8 +27,7 @@ pub(crate) fn is_protected_here(set: &AssignmentSet, task: &LocalTask, network: 
         return set.networks.values().any(|view| view.ingress && view.encrypted)
             || task.endpoints.iter().any(|it| is_encrypted(set, it.network));
     }
-    let is_published = set.role_spec.cluster_version >= ENCRYPTION_VERSION
-        && set.networks.get(&network).is_some_and(|view| view.ingress);
+    let is_published = set.networks.get(&network).is_some_and(|view| view.ingress);
     task.endpoints.iter().any(|it| (is_published || it.network == network) && is_encrypted(set, it.network))
 }
 
@@ -69,7 +68,6 @@ impl DesiredEncryption {
             PeerSettings {
                 keys: keys(peer),
                 mtu: node.path_mtu,
-                is_legacy: set.role_spec.cluster_version < ENCRYPTION_VERSION,
                 candidates: own
                     .iter()
                     .chain(node.manager_addresses.iter().filter(|_| is_relay(id)))

@@ -132,11 +132,10 @@ fn incremental_network_updates_match_computation_from_scratch() {
                 let reachability = [Reachability::Lost, Reachability::Reachable][random.random_range(0..2)];
                 facts.peers.insert(NodeId::from_bits(THERE), reachability);
             }
-            13 => {
+            13 | 14 => {
                 set.settings.encryption =
                     [Stage::Off, Stage::Preparing, Stage::On][random.random_range(0..3)];
             }
-            14 => set.role_spec.cluster_version = random.random_range(2..=3),
             15 => {
                 let tunnel = Tunnel::Encrypted(set.peers[&NodeId::from_bits(THERE)].address);
                 facts.dead_tunnels = &facts.dead_tunnels ^ &[tunnel].into();
