@@ -335,7 +335,7 @@ fn new_leader_finishes_interrupted_membership_change() {
 #[test]
 fn raft_replica_fails_if_log_entry_has_unknown_format_version() {
     let mut group = Group::new(&[1], ReplicaConfig::default());
-    let mut entry = proposal::encode(ProposalId(1), &put(1), 1).expect("encoding should succeed");
+    let mut entry = proposal::encode(ProposalId(1), &put(1), u16::MAX).expect("encoding should succeed");
     entry[0] = 9;
     group.member(1).driver.replica_mut().propose(ProposalId(1), entry).expect("input should be accepted");
     let stopped = group.member(1).flush();

@@ -88,6 +88,22 @@ fn sync_with(source: &Path, target: &Path, digests: &[Digests; 2], baseline: Opt
 mod needs_root {
     use super::*;
 
+    /// The archive comes from `meshctl volume backup` of release 0.3.0. Never regenerate it.
+    #[test]
+    fn archives_of_unsupported_releases_are_restored() {
+        let sealed = fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/copies/volume-0.3.0.tar")).unwrap();
+        // Release 0.2.0 wrote the same entries, without the two blocks that announce the digest and the digest itself.
+        for (archive, has_digest) in [(&sealed[..], true), (&sealed[1024..sealed.len() - 512], false)] {
+            let (copy, mut value) = (TempDir::new().unwrap(), [0_u8; 5]);
+            assert_eq!(read_tar(copy.path(), archive).unwrap(), has_digest);
+            let script =
+                "cat symlink; stat -c '%a %u:%g %h %Y' dir/file; stat -c %s sparse; tail -c 4 sparse";
+            assert_eq!(shell(copy.path(), script), "rows\n640 70:71 2 1000000000\n1048580\nend\n");
+            lgetxattr(copy.path().join("link"), "user.key", &mut value[..]).unwrap();
+            assert_eq!(&value, b"value");
+        }
+    }
+
     #[test]
     fn sync_copies_exactly_and_detects_changes_by_content() {
         let (source, target) = (sample(), TempDir::new().unwrap());
