@@ -16,7 +16,7 @@ SUDO := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=PATH,HOME,CARGO_HOM
 RUNNER := CARGO_TARGET_$(shell echo $(TRIPLE) | tr a-z- A-Z_)_RUNNER
 
 TOOLS := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mesh/tools
-# The tests run programs such as nft, which are not on an ordinary user's PATH.
+# The tests run servers that .ci/setup has unpacked, and programs that are not on an ordinary user's PATH.
 export PATH := $(TOOLS)/docker/bin:$(PATH):$(TOOLS)/bin:$(TOOLS)/deny/bin:/usr/sbin
 
 # Every dev build selects the whole workspace, because Cargo derives the features of dependencies from the selection.
@@ -40,8 +40,12 @@ setup: ## install missing build dependencies
 
 .PHONY: root
 root:
+	@.ci/preflight
+
+.PHONY: sudo
+sudo:
 	@[ "$$(id -u)" -eq 0 ] || command -v sudo >/dev/null || \
-	    { echo 'make: namespaces, BPF and cgroups need root: become root, or install sudo' >&2; exit 1; }
+	    { echo 'make: this target needs root: become root, or install sudo' >&2; exit 1; }
 
 # Only this target passes the commit to `meshd --version`, so that a new commit does not rebuild development builds.
 .PHONY: build
@@ -51,11 +55,11 @@ build: setup ## build optimised meshd and meshctl binaries in target/<host>/rele
 	@cargo build --release --locked -p meshd -p meshctl
 
 .PHONY: install
-install: root build ## build and install meshd, meshctl, the systemd units and man pages under PREFIX (/usr/local)
+install: sudo build ## build and install meshd, meshctl, the systemd units and man pages under PREFIX (/usr/local)
 	@$(if $(SUDO),sudo) $(PACKAGING)/install $(BIN) $(DESTDIR)$(PREFIX) $(PREFIX)
 
 .PHONY: uninstall
-uninstall: root ## stop meshd and its tasks, and remove what `install` has installed; keeps the node's state
+uninstall: sudo ## stop meshd and its tasks, and remove what `install` has installed; keeps the node's state
 	@$(if $(SUDO),sudo) $(PACKAGING)/uninstall $(DESTDIR)$(PREFIX)
 
 .PHONY: dist
@@ -73,7 +77,8 @@ ebpf: setup ## build only the eBPF programs and the dataplane crate
 	@cargo build --release --locked -p mesh-dataplane
 
 .PHONY: demo
-demo: root setup ## start a three-node lab, show the main features and clean up
+demo: root ## start a three-node lab, show the main features and clean up
+	@.ci/setup
 	@echo '==> building meshd and meshctl with the quick profile (`make install` optimises them)'
 	@cargo build $(WORKSPACE) --bin meshd --bin meshctl
 	@$(SUDO) tests/demo $(DEV_BIN)
@@ -139,18 +144,18 @@ test-vm: test-kernel test-vm-xdp test-vm-packet test-vm-netns ## run `test-kerne
 
 .PHONY: test-vm-xdp
 test-vm-xdp: root ## forward a published port with native XDP in the virtio_net and igb drivers
-	@.ci/setup vm
+	@.ci/setup vm xdp
 	@cargo build $(WORKSPACE) --bin meshd --bin meshctl
 	@$(SUDO) tests/vm/run xdp $(abspath $(DEV_BIN))
 
 .PHONY: test-vm-packet
 test-vm-packet: root ## run the packet tests on each Debian kernel; SERIES='6.12 …' selects some
-	@.ci/setup vm
+	@.ci/setup vm kernels $(SERIES)
 	@$(call test_in_vm,packet,kernels) $(SERIES)
 
 .PHONY: test-vm-netns
 test-vm-netns: root ## run the namespace tests on Debian 13's kernel; TESTS='name …' selects some
-	@.ci/setup vm
+	@.ci/setup vm namespaces
 	@$(call test_in_vm,dataplane,namespaces) $(TESTS)
 
 # Builds the test program that the first argument names, and passes it to the suite of tests/vm that the second names.

@@ -72,7 +72,7 @@ fn program(server: &str) -> &str {
 }
 
 fn is_installed(program: &str) -> bool {
-    ["/usr/bin", "/usr/sbin"].iter().any(|folder| Path::new(folder).join(program).exists())
+    mesh_tests::find_program(program).is_some()
 }
 
 /// A server that runs in its own network namespace. Dropping the value stops the server.

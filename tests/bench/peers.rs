@@ -97,9 +97,16 @@ impl Drop for Peer {
 
 const HAPROXY: &str =
     "global\n nbthread 1\n maxconn 100\nlisten web\n mode tcp\n bind :8080\n server one 10.2.0.2:80\n";
-const NGINX: &str =
-    "load_module /usr/lib/nginx/modules/ngx_stream_module.so; daemon off; master_process off; pid pid;
-    events {} stream { server { listen 8080; proxy_pass 10.2.0.2:80; } }";
+
+/// Returns nginx's configuration. The stream module is under the same prefix as the program, which may be unpacked.
+fn nginx() -> Result<String, BenchError> {
+    let program = std::fs::canonicalize(mesh_tests::find_program("nginx").ok_or("nginx is not installed")?)?;
+    Ok(format!(
+        "load_module {}; daemon off; master_process off; pid pid;
+        events {{}} stream {{ server {{ listen 8080; proxy_pass 10.2.0.2:80; }} }}",
+        program.with_file_name("../lib/nginx/modules/ngx_stream_module.so").display()
+    ))
+}
 
 impl Peer {
     /// Creates two nodes without mesh: they have no eBPF programs, interfaces or routing rules of ours. They are the
@@ -148,7 +155,7 @@ impl Peer {
             "iptables" => ("iptables-restore settings", iptables(others)?),
             "nft" => ("nft -f settings", nftables(others)?),
             "haproxy" => ("haproxy -db -f settings", HAPROXY.to_owned()),
-            _ => ("nginx -e stderr -p . -c settings", NGINX.to_owned()),
+            _ => ("nginx -e stderr -p . -c settings", nginx()?),
         };
         let (mut peer, folder) = (Self::bare(|routed| &routed.near).await?, tempfile::tempdir()?);
         std::fs::write(folder.path().join("settings"), settings)?;

@@ -42,7 +42,10 @@ fn proxy_setup(proxy: &str, service: &str) -> (String, String) {
         ),
         "caddy" => (
             format!(":80\nreverse_proxy {service}:3000\n"),
-            "test/caddy:1 /usr/bin/caddy run --adapter caddyfile --config /config.yml".to_owned(),
+            format!(
+                "test/caddy:1 {} run --adapter caddyfile --config /config.yml",
+                mesh_tests::find_program("caddy").expect("caddy should be in PATH")
+            ),
         ),
         _ => (
             format!(
@@ -153,7 +156,10 @@ fn check_releases(proxy: Option<&str>, clients: u32) {
     let lab = &Lab::native("matrix");
     lab.shell(docs::REPOSITORY, "docs/examples/stack/images").ok();
     match proxy {
-        Some("caddy") => import_program(lab, "caddy", "/usr/bin/caddy", ""),
+        Some("caddy") => {
+            let caddy = mesh_tests::find_program("caddy").expect("caddy should be in PATH");
+            import_program(lab, "caddy", &caddy, "");
+        }
         Some("traefik") => import_program(lab, "traefik", &traefik(), ""),
         _ => {}
     }

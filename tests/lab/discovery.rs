@@ -76,7 +76,8 @@ fn traefik_and_prometheus_discover_services() {
         )
     };
     let config = format!("scrape_configs:\n{}", ["tasks", "services", "nodes"].map(job).concat());
-    let prometheus = ("/usr/bin/prometheus", "--config.file=/config.yml --storage.tsdb.path=/dev/shm/data");
+    let program = mesh_tests::find_program("prometheus").expect("prometheus should be in PATH");
+    let prometheus = (program.as_str(), "--config.file=/config.yml --storage.tsdb.path=/dev/shm/data");
     start_client(&lab, "prometheus", prometheus, "-p 9090:9090", &config);
 
     lab.must("service scale web=2");

@@ -19,8 +19,7 @@ fn floating_address_survives_node_and_gateway_failures() {
     // keepalived stays in the node's cgroup, so it ends with the node.
     let start = |node: &str| {
         let files = format!("-f $PWD/keepalived.conf -p $PWD/{node}.pid -r $PWD/{node}.vrrp");
-        lab.shell(dir.path(), &format!("meshctl lab exec {node} -- /usr/sbin/keepalived --vrrp {files}"))
-            .ok();
+        lab.shell(dir.path(), &format!("meshctl lab exec {node} -- keepalived --vrrp {files}")).ok();
     };
     let wait_for_owner = |owner: &str| {
         let script = format!(

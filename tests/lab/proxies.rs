@@ -49,7 +49,7 @@ impl Proxy {
         let nginx = Self {
             name: "nginx",
             port: 8080,
-            program: "/usr/sbin/nginx".into(),
+            program: mesh_tests::find_program("nginx").expect("nginx should be in PATH"),
             arguments: "-c /etc/nginx.conf",
         };
         let traefik = Self {

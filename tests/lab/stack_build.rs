@@ -34,7 +34,10 @@ impl<'a> Laptop<'a> {
             format!("[storage]\ndriver = 'vfs'\nrunroot = '{path}/run'\ngraphroot = '{path}/storage'\n");
         fs::write(dir.path().join("storage.conf"), storage).unwrap();
         // buildah writes a cache to `/var/lib`, whatever its storage is.
-        let wrapper = "#!/bin/sh\nexec unshare -m sh -c 'mount -t tmpfs none /var/lib && exec /usr/bin/buildah \"$@\"' - \"$@\"\n";
+        let buildah = mesh_tests::find_program("buildah").expect("buildah should be in PATH");
+        let wrapper = format!(
+            "#!/bin/sh\nexec unshare -m sh -c 'mount -t tmpfs none /var/lib && exec {buildah} \"$@\"' - \"$@\"\n"
+        );
         fs::write(dir.path().join("buildah"), wrapper).unwrap();
         lab.shell(dir.path(), "chmod +x buildah").ok();
         Self { lab, dir }

@@ -132,13 +132,15 @@ pub fn set_up_ssh(lab: &Lab, dir: &Path) {
         "HostKey {path}/host\nAuthorizedKeysFile {path}/user.pub\nStrictModes no\nUsePAM yes\nSetEnv PATH={}:/usr/bin\n",
         bin().display()
     );
+    let [ssh, sshd] =
+        ["ssh", "sshd"].map(|name| mesh_tests::find_program(name).expect("OpenSSH should be in PATH"));
     // The client starts sshd on the node in inetd mode, so the test needs no listening port.
     let client = format!(
         "IdentityFile {path}/user\nBatchMode yes\nStrictHostKeyChecking no\nUserKnownHostsFile /dev/null\n\
          LogLevel ERROR\nProxyCommand meshctl lab exec n1 -- sh -c \
-         'echo >> {path}/logins; mkdir -p /run/sshd; tee -a {path}/sent | /usr/sbin/sshd -i -f {path}/sshd_config'\n"
+         'echo >> {path}/logins; mkdir -p /run/sshd; tee -a {path}/sent | {sshd} -i -f {path}/sshd_config'\n"
     );
-    let wrapper = format!("#!/bin/sh\nexec /usr/bin/ssh -F {path}/ssh_config \"$@\"\n");
+    let wrapper = format!("#!/bin/sh\nexec {ssh} -F {path}/ssh_config \"$@\"\n");
     for (name, text) in [("sshd_config", server), ("ssh_config", client), ("ssh", wrapper)] {
         fs::write(dir.join(name), text).unwrap();
     }

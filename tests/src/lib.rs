@@ -12,6 +12,13 @@ pub fn count(short: usize, long: usize) -> usize {
     if std::env::var_os("MESH_LONG").is_some_and(|value| !value.is_empty()) { long } else { short }
 }
 
+/// Returns the path of the program `name` in `PATH`, to which the Makefile adds the servers that `.ci/setup` unpacks.
+pub fn find_program(name: &str) -> Option<String> {
+    let path = std::env::var_os("PATH")?;
+    let file = std::env::split_paths(&path).map(|folder| folder.join(name)).find(|file| file.is_file())?;
+    Some(file.display().to_string())
+}
+
 /// Raises this process's soft limit on descriptors to the hard limit. A login shell allows only 1,024 by default.
 pub fn raise_descriptor_limit() -> nix::Result<()> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;

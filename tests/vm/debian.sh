@@ -10,6 +10,7 @@ keyring=/usr/share/keyrings/debian-archive-keyring.gpg
 cached() {
     local entry=$cache/$1
     [ ! -e "$entry" ] || return 0
+    "$may_download" || fail "$entry is missing; run '.ci/setup vm $suite'"
     echo "vm: fetching $1" >&2
     rm -rf --one-file-system "$entry.new"
     mkdir -p "$entry.new"

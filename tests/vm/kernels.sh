@@ -1,15 +1,20 @@
 # Runs the packet tests on the newest release of each kernel series in Debian 13 and its backports.
 
+save_releases() { kernel_releases >list; }
+
 fetch() {
     local releases release
     fetch_test_root
-    releases=$(kernel_releases)
+    # The list is refreshed, because Debian removes old backports from its archive.
+    ! "$may_download" || rm -rf "$cache/releases"
+    cached releases save_releases
+    releases=$(<"$cache/releases/list")
     for release in $releases; do
-        [ $# -eq 1 ] || [[ " ${*:2} " == *" ${release%.*+*} "* ]] || continue
+        [ $# -eq 0 ] || [[ " $* " == *" ${release%.*+*} "* ]] || continue
         cached "kernel-$release" unpack_kernel "$release"
         echo "$release" >>"$scratch/releases"
     done
-    [ -e "$scratch/releases" ] || fail "Debian has no kernel of the series ${*:2}. It has:"$'\n'"$releases"
+    [ -e "$scratch/releases" ] || fail "Debian has no kernel of the series $*. It has:"$'\n'"$releases"
 }
 
 run() {

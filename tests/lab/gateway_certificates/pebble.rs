@@ -75,7 +75,7 @@ impl<'a> Pebble<'a> {
              zone:\n  - domain: shop.test\n    storage: {dir}\n    acl: acme\n"
         );
         self.write("knot.conf", &config);
-        self.spawn("/usr/sbin/knotd -c knot.conf", &[53]);
+        self.spawn("knotd -c knot.conf", &[53]);
         self
     }
 

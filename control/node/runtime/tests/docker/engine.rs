@@ -124,7 +124,7 @@ fn spawn(dir: &Path, cgroup: &str, live_restore: bool) -> Child {
         .stdout(log.try_clone().expect("log"))
         .stderr(log)
         .spawn()
-        .expect("failed to run dockerd; install the docker.io package with `make setup`")
+        .expect("failed to run dockerd; run `.ci/setup tests` and add ~/.cache/mesh/tools/bin to PATH")
 }
 
 impl Drop for Engine {
