@@ -12,6 +12,9 @@ pub enum LabError {
     /// The caller is not root, which namespaces, BPF and cgroups require.
     #[error("lab commands need root privileges; run the command with sudo")]
     NotRoot,
+    /// The caller is root but lacks a capability, as in an unprivileged container.
+    #[error("a lab needs {name}, which this process lacks; use a virtual machine or a privileged container")]
+    MissingCapability { name: &'static str },
     /// `lab up` found an existing lab with this name.
     #[error(
         "lab {name} already exists; remove it with `meshctl lab down --name {name}` or choose another --name"

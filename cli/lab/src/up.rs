@@ -4,6 +4,7 @@
 use std::fs;
 
 use nix::mount::MsFlags;
+use rustix::thread::{CapabilitySet, capabilities};
 
 use crate::cluster;
 use crate::daemon;
@@ -83,6 +84,7 @@ fn check_site(kind: SiteKind, manager: bool, has_ipv6: bool) -> Result<(), LabEr
 /// Creates a lab and forms its cluster. Fails if the options are invalid or the lab already exists.
 pub async fn run(layout: &Layout, options: &Options, output: &mut dyn Output) -> Result<(), LabError> {
     options.check()?;
+    check_capabilities()?;
     let settings = NodeSettings {
         program: daemon::program()?,
         mtu: options.mtu,
@@ -117,6 +119,17 @@ pub async fn run(layout: &Layout, options: &Options, output: &mut dyn Output) ->
             })
         }
     }
+}
+
+/// Fails unless this process has the capabilities to create namespaces and interfaces, which also cover BPF.
+fn check_capabilities() -> Result<(), LabError> {
+    let needed = [(CapabilitySet::SYS_ADMIN, "CAP_SYS_ADMIN"), (CapabilitySet::NET_ADMIN, "CAP_NET_ADMIN")];
+    for (capability, name) in needed {
+        if capabilities(None).is_ok_and(|sets| !sets.effective.contains(capability)) {
+            return Err(LabError::MissingCapability { name });
+        }
+    }
+    Ok(())
 }
 
 async fn create(
