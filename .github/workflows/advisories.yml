@@ -9,6 +9,10 @@ on:
 permissions:
   contents: read
 
+env:
+  # This overrides rust-toolchain.toml, so that a new Rust release cannot break the workflow.
+  RUSTUP_TOOLCHAIN: 1.95.0
+
 jobs:
   advisories:
     runs-on: ubuntu-24.04
@@ -22,8 +26,8 @@ jobs:
       - name: Install Rust and cargo-deny
         working-directory: ${{ runner.temp }}
         run: |
-          rustup toolchain install stable --profile minimal --component clippy,rustfmt
-          cargo install --locked cargo-deny
+          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+          cargo install --locked cargo-deny@0.19.0
 
       - name: Check the dependencies against the RustSec database
         run: cargo deny --locked check advisories

@@ -11,6 +11,10 @@ concurrency:
   group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true
 
+env:
+  # This overrides rust-toolchain.toml, so that a new Rust release cannot break the workflow.
+  RUSTUP_TOOLCHAIN: 1.95.0
+
 jobs:
   ci:
     # The tests need Linux 6.6 or newer and passwordless sudo, so they run on the virtual machine, not in a container.
@@ -24,16 +28,23 @@ jobs:
       # .ci/setup takes the eBPF toolchain from Debian packages that Ubuntu lacks. It installs the other tools itself.
       - name: Install Rust and the eBPF toolchain
         shell: bash
+        env:
+          # The linker's LLVM must not be older than the nightly compiler's, so update both together.
+          NIGHTLY: nightly-2026-03-15
+          LINKER: v0.13.0
         run: |
-          rustup toolchain install stable --profile minimal --component clippy,rustfmt
-          rustup toolchain install nightly --profile minimal --component rust-src
-          curl -fsSL https://github.com/aya-rs/bpf-linker/releases/latest/download/bpf-linker-x86_64-unknown-linux-musl.tar.zst |
+          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+          rustup toolchain install "$NIGHTLY" --profile minimal --component rust-src
+          # The build looks for a toolchain named nightly.
+          sysroot=$(rustc "+$NIGHTLY" --print sysroot)
+          ln -sT "$sysroot" "${sysroot/$NIGHTLY/nightly}"
+          curl -fsSL "https://github.com/aya-rs/bpf-linker/releases/download/$LINKER/bpf-linker-x86_64-unknown-linux-musl.tar.zst" |
             tar --zstd -x -C "$HOME/.cargo/bin"
 
       # This step runs outside the checkout, whose .cargo/config.toml would link the tool statically.
       - name: Install cargo-deny
         working-directory: ${{ runner.temp }}
-        run: cargo install --locked cargo-deny
+        run: cargo install --locked cargo-deny@0.19.0
 
       - name: Run the lints and the tests
         run: .ci/run

@@ -9,6 +9,10 @@ on:
 permissions:
   contents: read
 
+env:
+  # This overrides rust-toolchain.toml, so that a new Rust release cannot break the workflow.
+  RUSTUP_TOOLCHAIN: 1.95.0
+
 jobs:
   build:
     strategy:
@@ -20,7 +24,7 @@ jobs:
     # arm64 is untested, so its failure does not hold back the release.
     continue-on-error: ${{ endsWith(matrix.runner, '-arm') }}
     # .ci/setup takes the eBPF toolchain from Debian 12's packages.
-    container: rust:1-bookworm
+    container: rust:1.95.0-bookworm
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
@@ -36,7 +40,7 @@ jobs:
       # The archive has source packages only for current versions, so glibc is upgraded before it is linked.
       - name: Install Rust and update glibc
         run: |
-          rustup toolchain install stable --profile minimal
+          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
           sed -i 's/^Types: deb$/Types: deb deb-src/' /etc/apt/sources.list.d/debian.sources
           apt-get update -q
           apt-get install -q -y libc6-dev
