@@ -1,5 +1,5 @@
-# Starts meshd on Debian 13's kernel, and sends a request to a published port from outside the machine. Then
-# steps the clock, which the lab cannot do because it shares the host's clock.
+# Starts meshd on Debian 13's kernel, and sends a request to a published port from outside the machine. Then checks
+# the verifier's budget, and steps the clock, which the lab cannot do because it shares the host's clock.
 
 fetch() { :; }
 
@@ -11,10 +11,22 @@ run() {
     on 1 'meshctl service create --detach --quiet --no-healthcheck --name web -p 8080:80 mesh/whoami:1'
     eventually client_address_is_preserved
     step 'served a request'
+    check_verifier_budget
     # The step is longer than the timeout of `eventually`, so a timer that follows the wall clock fails the test.
     on 1 'date -s "@$(($(date +%s) - 1800))" >/dev/null; kill -KILL $(pidof whoami)'
     eventually client_address_is_preserved
     step 'replaced a task after the clock stepped back'
+}
+
+# Applies the limit of the packet tests to the tc programs (type 3) that meshd has loaded. This kernel's verifier
+# processes several times as many instructions as a recent one.
+check_verifier_budget() {
+    local limit largest
+    limit=$(sed -n 's/^const VERIFIED_LIMIT: u32 = \(.*\);/\1/p' "$here/../packet/load.rs" | tr -d _)
+    largest=$(on 1 'cat /proc/$(cat /run/meshd.pid)/fdinfo/* || true' |
+        awk '$1 == "prog_type:" { type = $2 } $1 == "verified_insns:" && type == 3 { print $2 }' | sort -n | tail -n 1)
+    step "the largest program needs ${largest:?meshd has no tc programs} of ${limit:?} verified instructions"
+    [ "$largest" -lt "$limit" ] || fail 'an eBPF program exceeds VERIFIED_LIMIT in tests/packet/load.rs'
 }
 
 client_address_is_preserved() { [[ $(curl -fsS -m 10 --noproxy '*' http://192.0.2.11:8080/) == *client=192.0.2.200:* ]]; }
