@@ -14,9 +14,11 @@ use std::{env, fs};
 
 use tempfile::TempDir;
 
-const REAL_COMMANDS: [&str; 8] = ["bash", "ln", "mkdir", "mktemp", "mv", "rm", "sed", "touch"];
-const TEST_TOOLS: &str = "ip nft curl runc docker-registry ethtool dig kdig busybox buildah netavark umoci musl-gcc \
-     nginx python3 ps ssh sqlite3 sshd dockerd htpasswd pebble";
+const REAL_COMMANDS: [&str; 9] = ["bash", "cp", "ln", "mkdir", "mktemp", "mv", "rm", "sed", "touch"];
+const TEST_TOOLS: &str = "ip curl runc ethtool dig kdig busybox umoci musl-gcc python3 sqlite3 htpasswd pebble gpg \
+     iptables mmdebstrap debian-archive-keyring docker cargo-nextest";
+/// The programs of the tests whose packages contain or depend on a service.
+const SERVERS: &str = "nft buildah docker-registry dockerd nginx ps ssh sshd";
 const BPF_CORE: &str = "libstd-rust-web-dev-bpf";
 
 struct Machine {
@@ -44,14 +46,25 @@ impl Machine {
             let real = env::split_paths(&path).map(|folder| folder.join(name)).find(|file| file.is_file());
             symlink(real.unwrap(), bin.join(name)).unwrap();
         }
+        // The home directory is also the checkout, in which a stub replaces the script that builds the images.
+        let example = home.path().join("docs/examples/stack");
+        fs::create_dir_all(&example).unwrap();
+        symlink(in_repository("tests/structure/setup_stub"), example.join("images")).unwrap();
+        symlink(in_repository(".ci"), home.path().join(".ci")).unwrap();
         let log = home.path().join("calls");
-        let variables = [("HOME", home.path().into()), ("PATH", bin.into()), ("STUB_LOG", log.into())].into();
+        let variables = [
+            ("HOME", home.path().into()),
+            ("MESH_SBIN", bin.clone().into()),
+            ("PATH", bin.into()),
+            ("STUB_LOG", log.into()),
+        ]
+        .into();
         Self { home, variables }.with_commands("id sudo cc cargo rustup")
     }
 
     /// Returns a simulated machine on which apt offers the packages in `available`.
     fn with_apt(available: &[&str]) -> Self {
-        let mut machine = Self::without_apt().with_commands("apt-get apt-cache dpkg-query dpkg-deb");
+        let mut machine = Self::without_apt().with_commands("apt-get apt-cache dpkg-query dpkg-deb tar ldd");
         machine.variables.insert("STUB_AVAILABLE", available.join(" ").into());
         machine
     }
@@ -72,7 +85,7 @@ impl Machine {
     fn setup(&self, mode: &str) -> Run {
         let log = &self.variables["STUB_LOG"];
         fs::write(log, "").unwrap();
-        let output = Command::new(in_repository(".ci/setup"))
+        let output = Command::new(self.home.path().join(".ci/setup"))
             .arg(mode)
             .env_clear()
             .envs(&self.variables)
@@ -85,10 +98,10 @@ impl Machine {
 
 impl Run {
     /// Returns the packages that `.ci/setup` installed. Asserts that the script succeeded and that every
-    /// `apt-get install` had `--no-remove`.
+    /// `apt-get satisfy` had `--no-remove`.
     fn installed(&self) -> Vec<&str> {
         assert!(self.succeeded, "{self:#?}");
-        let installs = self.calls.lines().filter_map(|call| Some(call.split_once("apt-get install ")?.1));
+        let installs = self.calls.lines().filter_map(|call| Some(call.split_once("apt-get satisfy ")?.1));
         installs
             .inspect(|arguments| assert!(arguments.contains("--no-remove"), "{arguments}"))
             .flat_map(|arguments| arguments.split(' ').filter(|word| !word.starts_with('-')))
@@ -110,31 +123,64 @@ fn in_repository(path: &str) -> PathBuf {
 #[test]
 fn setup_unpacks_rustc_into_cache_instead_of_installing_it() {
     let machine = Machine::with_apt(&[BPF_CORE]);
-    assert_eq!(machine.setup("").installed(), ["iproute2", "nftables", "curl", "runc", "libllvm22"]);
+    assert_eq!(machine.setup("").installed(), ["libllvm23", "iproute2", "curl", "runc", "libserver1"]);
     assert!(machine.home.path().join(".cache/mesh/tools/rust/bin/rustc").exists());
 }
 
 #[test]
-fn docker_client_is_installed_only_when_missing() {
-    let machine =
-        |available| Machine::with_apt(available).with_nightly_and_linker().with_commands(TEST_TOOLS);
-    assert_eq!(machine(&["docker-cli"]).setup("tests").installed(), ["docker-cli"]);
-    assert_eq!(machine(&[]).setup("tests").installed(), ["docker.io"]);
-    machine(&["docker-cli"]).with_commands("docker").setup("tests").assert_succeeded_without_root();
+fn servers_are_unpacked_once_and_never_installed() {
+    let machine = Machine::with_apt(&[]).with_nightly_and_linker().with_commands(TEST_TOOLS);
+    let run = machine.setup("tests");
+    assert!(run.installed().iter().all(|package| *package == "libserver1"), "{run:#?}");
+    assert!(run.calls.contains("reject-services") && !run.calls.contains("policy-rc.d"), "{run:#?}");
+    for server in SERVERS.split(' ') {
+        assert!(machine.home.path().join(".cache/mesh/tools/bin").join(server).exists(), "{server}");
+    }
+    machine.setup("tests").assert_succeeded_without_root();
+}
+
+#[test]
+fn apt_hook_rejects_packages_with_services() {
+    let machine = Machine::with_apt(&[]);
+    for (postinst, accepted) in
+        [("ldconfig", true), ("deb-systemd-helper enable a", false), ("update-rc.d a defaults", false)]
+    {
+        fs::write(machine.home.path().join("a.deb"), postinst).unwrap();
+        let mut hook = Command::new("bash");
+        hook.args(["-c", "~/.ci/reject-services <<<~/a.deb"]).envs(&machine.variables);
+        assert_eq!(hook.output().unwrap().status.success(), accepted, "{postinst}");
+    }
+}
+
+#[test]
+fn demo_and_test_stop_early_on_unsuitable_machine() {
+    let stubs = TempDir::new().unwrap();
+    for name in ["cargo", "rustc", "sudo", "uname", "unshare", "findmnt"] {
+        symlink("/bin/false", stubs.path().join(name)).unwrap();
+    }
+    let path = format!("{}:{}", stubs.path().display(), env::var("PATH").unwrap());
+    for target in ["demo", "test"] {
+        let mut make = Command::new("make");
+        make.arg(target).current_dir(in_repository("")).env_clear().env("PATH", &path);
+        let output = make.output().unwrap();
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(!output.status.success() && !stderr.contains("setup"), "{stderr}");
+        assert!(["Rust 1.", "Linux 6.6", "make check"].iter().all(|hint| stderr.contains(hint)), "{stderr}");
+    }
 }
 
 #[test]
 fn grpc_libraries_are_installed_for_request_tests() {
     let machine = Machine::with_apt(&[]).with_nightly_and_linker().with_commands(TEST_TOOLS);
-    let run = machine.with_commands("docker npm openssl").setup("requests");
+    let run = machine.with_commands(SERVERS).with_commands("npm openssl").setup("requests");
     assert_eq!(run.installed(), ["nodejs", "python3-grpcio", "bpftool"]);
     assert!(run.calls.contains("@grpc/grpc-js@1."), "{run:#?}");
 }
 
 #[test]
-fn nextest_is_built_once_if_missing() {
+fn nextest_is_built_once_if_download_fails() {
     for mode in ["check", "tests"] {
-        let machine = Machine::with_apt(&[]).with_nightly_and_linker();
+        let machine = Machine::with_apt(&[]).with_nightly_and_linker().with_commands("curl");
         assert!(machine.setup(mode).calls.contains("cargo install cargo-nextest"));
         assert!(!machine.setup(mode).calls.contains("cargo install"));
     }
@@ -143,7 +189,7 @@ fn nextest_is_built_once_if_missing() {
 #[test]
 fn setup_needs_no_apt_packages_if_tools_are_already_installed() {
     for machine in [Machine::without_apt(), Machine::with_apt(&[])] {
-        let machine = machine.with_nightly_and_linker().with_commands(TEST_TOOLS).with_commands("docker");
+        let machine = machine.with_nightly_and_linker().with_commands(TEST_TOOLS).with_commands(SERVERS);
         machine.setup("tests").assert_succeeded_without_root();
     }
 }
@@ -170,11 +216,14 @@ fn ebpf_build_finds_bpf_linker_in_xdg_cache_home() {
 
 #[test]
 fn installing_lint_tools_does_not_need_root_if_toolchain_exists() {
-    let unpacked = Machine::with_apt(&[BPF_CORE]);
-    assert_eq!(unpacked.setup("lint").installed(), ["libllvm22"]);
+    let mut unpacked = Machine::with_apt(&[BPF_CORE]);
+    let run = unpacked.setup("lint");
+    assert_eq!(run.installed(), ["libllvm23"]);
+    assert!(run.calls.contains("--features llvm-23"), "{run:#?}");
+    unpacked.variables.insert("STUB_INSTALLED", "libllvm23".into());
     unpacked.setup("lint").assert_succeeded_without_root();
 
     let mut installed = Machine::with_apt(&[BPF_CORE]).with_commands("bpf-linker");
-    installed.variables.insert("STUB_INSTALLED", format!("rustc-web {BPF_CORE}").into());
+    installed.variables.insert("STUB_INSTALLED", format!("libllvm23 rustc-web {BPF_CORE}").into());
     installed.setup("lint").assert_succeeded_without_root();
 }
