@@ -3,6 +3,8 @@
 
 is_installed() { [ "$(dpkg-query -W -f '${db:Status-Status}' "$1" 2>/dev/null)" = installed ]; }
 is_available() { [ -n "$(apt-cache show "$1" 2>/dev/null)" ]; }
+# Prints the dependency of the package $1 whose name is $2 followed by a version.
+dependency_of() { apt-cache depends "$1" 2>/dev/null | sed -n "s/.*Depends: \($2[0-9].*\)/\1/p"; }
 
 updated=''
 update_lists() {
@@ -48,6 +50,7 @@ need_unpacked() {
     local dependencies dependency
     dependencies=$(unpack "$cache/packages/$1" "${@:2}")
     while read -r dependency; do
+        [[ " $* " != *" ${dependency%% *} "* ]] || continue
         [[ $dependency != lib* || $dependency == lib@(js|pam)-* ]] || missing+=("$dependency")
     done <<<"$dependencies"
     unpacked+=("$1")
@@ -62,6 +65,8 @@ link_programs() {
         [ -e "$file" ] || continue
         if [ "${file##*/}" = "$1" ]; then main=$file; else ln -sf "$file" "$cache/bin"; fi
     done
+    # LD_LIBRARY_PATH would not work, because buildah executes itself with an empty environment.
+    [ "$1" != buildah ] || patchelf --set-rpath "$root/usr/lib/$HOSTTYPE-linux-gnu" "$main"
     if [ -e ".ci/wrappers/$1" ]; then
         main=$root/$1
         cp ".ci/wrappers/$1" "$main"
@@ -79,7 +84,7 @@ install_packages() {
         as_root env DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 \
             apt-get satisfy -q -y --no-remove --no-install-recommends -oAPT::Get::Upgrade-By-Source-Package=false \
             "-oDPkg::Pre-Install-Pkgs::=${PWD@Q}/.ci/reject-services" "${missing[@]}" >/dev/null ||
-            die "apt-get could not install ${missing[*]%% *}"
+            die "apt-get could not install $(printf '%s\n' "${missing[@]%% *}" | sort -u | xargs)"
     fi
     for program in "${unpacked[@]}"; do link_programs "$program"; done
 }

@@ -15,7 +15,7 @@ use std::{env, fs};
 use tempfile::TempDir;
 
 const REAL_COMMANDS: [&str; 9] = ["bash", "cp", "ln", "mkdir", "mktemp", "mv", "rm", "sed", "touch"];
-const TEST_TOOLS: &str = "ip curl runc ethtool dig kdig busybox umoci musl-gcc python3 sqlite3 htpasswd pebble gpg \
+const TEST_TOOLS: &str = "ip curl runc ethtool dig kdig busybox umoci musl-gcc python3 sqlite3 htpasswd pebble \
      iptables mmdebstrap debian-archive-keyring docker cargo-nextest";
 /// The programs of the tests whose packages contain or depend on a service.
 const SERVERS: &str = "nft buildah docker-registry dockerd nginx ps ssh sshd";
@@ -64,7 +64,7 @@ impl Machine {
 
     /// Returns a simulated machine on which apt offers the packages in `available`.
     fn with_apt(available: &[&str]) -> Self {
-        let mut machine = Self::without_apt().with_commands("apt-get apt-cache dpkg-query dpkg-deb tar ldd");
+        let mut machine = Self::without_apt().with_commands("apt-get apt-cache dpkg-query dpkg-deb tar ldd patchelf");
         machine.variables.insert("STUB_AVAILABLE", available.join(" ").into());
         machine
     }
