@@ -64,7 +64,8 @@ impl Machine {
 
     /// Returns a simulated machine on which apt offers the packages in `available`.
     fn with_apt(available: &[&str]) -> Self {
-        let mut machine = Self::without_apt().with_commands("apt-get apt-cache dpkg-query dpkg-deb tar ldd patchelf");
+        let mut machine =
+            Self::without_apt().with_commands("apt-get apt-cache dpkg-query dpkg-deb tar ldd patchelf");
         machine.variables.insert("STUB_AVAILABLE", available.join(" ").into());
         machine
     }
