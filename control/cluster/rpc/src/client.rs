@@ -316,10 +316,10 @@ mod tests {
             held.push(connect().await);
         }
         let of_root = held.iter().filter(|(_, (_, from))| from.port() < 1024).count();
-        // Only root can bind a privileged source port. If the test runs as another user, every connection falls back to
-        // an ephemeral port.
-        let is_root = nix::unistd::geteuid().is_root();
-        assert_eq!(of_root, if is_root { usize::from(PRIVILEGED_PORTS.1) } else { 0 });
+        // Without the permission to bind a privileged port, every connection falls back to an ephemeral port. In a
+        // container, that permission does not follow from the user ID.
+        let may_bind = TcpListener::bind(("127.0.0.1", PRIVILEGED_PORTS.0 - 2)).await.is_ok();
+        assert_eq!(of_root, if may_bind { usize::from(PRIVILEGED_PORTS.1) } else { 0 });
         // Close all connections from the client side, which leaves the privileged source ports in `TIME_WAIT`. Then
         // check that new connections still succeed.
         held.drain(..).for_each(drop);

@@ -7,7 +7,10 @@ use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{Gid, Uid, chdir, chroot, geteuid, setgid, setgroups, setuid};
 use rustix::io::Errno;
-use rustix::thread::{CapabilitySet, CapabilitySets, remove_capability_from_bounding_set, set_capabilities};
+use rustix::thread::{
+    CapabilitySet, CapabilitySets, capability_is_in_bounding_set, remove_capability_from_bounding_set,
+    set_capabilities,
+};
 
 use crate::FILE_SIZE_MAX;
 
@@ -42,7 +45,8 @@ impl Sandbox {
             let limit = limit.min(getrlimit(resource)?.1);
             setrlimit(resource, limit, limit)?;
         }
-        if geteuid().is_root() {
+        // A node cannot run without CAP_NET_ADMIN, so a root user who cannot have it is a test in a container.
+        if geteuid().is_root() && capability_is_in_bounding_set(CapabilitySet::NET_ADMIN)? {
             fs::create_dir_all(root)?;
             chdir(root)?;
             fs::remove_dir(root)?;
