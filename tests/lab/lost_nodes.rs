@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use crate::dns_client::addresses;
 use crate::failover::StopOnDrop;
-use crate::harness::{Lab, TIMEOUT, count, number};
+use crate::harness::{Lab, count, number};
 use crate::ingress::{on, task_ids};
-use crate::traffic::{IO_TIMEOUT, paced, parse, request, responders, whoami};
+use crate::traffic::{IO_TIMEOUT, paced, request, responders, whoami};
 
 /// Starts three nodes with one task each, and waits until the nodes are exchanging liveness probes.
 fn lab(name: &str) -> Lab {
