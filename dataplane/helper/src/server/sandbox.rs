@@ -8,8 +8,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{Gid, Uid, chdir, chroot, geteuid, setgid, setgroups, setuid};
 use rustix::io::Errno;
 use rustix::thread::{
-    CapabilitySet, CapabilitySets, capability_is_in_bounding_set, remove_capability_from_bounding_set,
-    set_capabilities,
+    CapabilitySet, CapabilitySets, capabilities, remove_capability_from_bounding_set, set_capabilities,
 };
 
 use crate::FILE_SIZE_MAX;
@@ -32,7 +31,7 @@ pub struct Sandbox {
 
 impl Sandbox {
     /// Confines the process, which must have only one thread. The directory `root` is created, deleted and then used as
-    /// the root directory. A process that is not root, such as a test, keeps its user and its root directory.
+    /// the root directory. A process without privileges, such as a test, keeps its user and its root directory.
     pub(super) fn drop_privileges(&self, root: &Path) -> io::Result<()> {
         // In a static executable, the getrandom crate opens /dev/urandom on first use and then keeps it open.
         rand::random::<u8>();
@@ -45,8 +44,7 @@ impl Sandbox {
             let limit = limit.min(getrlimit(resource)?.1);
             setrlimit(resource, limit, limit)?;
         }
-        // A node cannot run without CAP_NET_ADMIN, so a root user who cannot have it is a test in a container.
-        if geteuid().is_root() && capability_is_in_bounding_set(CapabilitySet::NET_ADMIN)? {
+        if geteuid().is_root() && !capabilities(None)?.permitted.is_empty() {
             fs::create_dir_all(root)?;
             chdir(root)?;
             fs::remove_dir(root)?;
