@@ -72,7 +72,7 @@ upgrade_from_release() {
 
 bin=${MESH_BIN:-$target/$(rustc --print host-tuple)/debug}
 in_vm() {
-    .ci/setup vm
+    .ci/setup vm "$1"
     build
     ${SUDO-} tests/vm/run "$@"
 }

@@ -42,7 +42,7 @@ impl<'a> Browser<'a> {
         let spawn = || {
             Command::new("chromedriver").arg("--port=9515").env("HOME", home).stdout(Stdio::null()).spawn()
         };
-        let driver = KillOnDrop(lab.client(spawn).expect("`make test-dashboard` installs chromedriver"));
+        let driver = KillOnDrop(lab.client(spawn).expect("`make test-full` installs chromedriver"));
         lab.wait("chromedriver to listen", || send(lab, "GET", "/status", &json!({})));
         let capabilities = json!({
             "goog:chromeOptions": {"args": [

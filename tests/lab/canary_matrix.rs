@@ -187,28 +187,28 @@ fn check_releases(proxy: Option<&str>, clients: u32) {
 }
 
 #[test]
-#[ignore = "takes minutes; run `make test-traffic`"]
+#[ignore = "takes minutes"]
 fn releases_are_judged_on_short_connections() {
     check_releases(None, 1);
     check_releases(None, 8);
 }
 
 #[test]
-#[ignore = "takes minutes; run `make test-traffic`"]
+#[ignore = "takes minutes"]
 fn releases_are_judged_behind_nginx() {
     check_releases(Some("nginx"), 1);
     check_releases(Some("nginx"), 8);
 }
 
 #[test]
-#[ignore = "takes minutes; run `make test-traffic`"]
+#[ignore = "takes minutes"]
 fn releases_are_judged_behind_caddy() {
     check_releases(Some("caddy"), 1);
     check_releases(Some("caddy"), 8);
 }
 
 #[test]
-#[ignore = "takes minutes; run `make test-traffic`"]
+#[ignore = "takes minutes"]
 fn releases_are_judged_behind_traefik() {
     check_releases(Some("traefik"), 1);
     check_releases(Some("traefik"), 8);

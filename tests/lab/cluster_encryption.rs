@@ -190,7 +190,7 @@ fn restart_tunnel(lab: &Lab, node: u8) {
 }
 
 #[test]
-#[ignore = "takes five minutes; run `make test-encryption`"]
+#[ignore = "takes five minutes"]
 fn example_stack_is_never_readable_between_nodes() {
     let lab = rotating("wiretap", "4");
     lab.ctl_on(4, &["swarm", "leave"]).ok();
@@ -226,7 +226,7 @@ fn example_stack_is_never_readable_between_nodes() {
 }
 
 #[test]
-#[ignore = "takes four minutes; run `make test-encryption`"]
+#[ignore = "takes four minutes"]
 fn tunnels_outlast_key_rotation_without_managers() {
     let pair = Pair::deploy(rotating("orphans", "3"), [2, 3]);
     let lab = &pair.lab;

@@ -37,7 +37,7 @@ pub fn library_dir(name: &str) -> PathBuf {
 }
 
 #[test]
-#[ignore = "needs docker-py's tests; run `make test-clients`"]
+#[ignore = "needs docker-py's tests"]
 fn docker_py_integration_tests_pass() {
     let lab = Lab::up("dockerpy", 1);
     if is_in_docker() {
@@ -75,7 +75,7 @@ fn docker_py_integration_tests_pass() {
 }
 
 #[test]
-#[ignore = "run `make test-clients`"]
+#[ignore = "slow"]
 fn api_differs_from_swarm_only_as_documented() {
     // Docker Swarm and mesh listen on the same ports, so run mesh on n1 and Docker Swarm on n2.
     let lab = Lab::native_with_managers("differ", 2, 1);

@@ -82,7 +82,7 @@ fn compose_project_starts_once_and_survives_reboot() {
 }
 
 #[test]
-#[ignore = "needs docker-compose; run with `make test-clients`"]
+#[ignore = "needs docker-compose"]
 fn both_runtimes_match_docker_compose() {
     let lab = Lab::native("composed");
     lab.start_default_engine(1);
@@ -102,7 +102,7 @@ fn both_runtimes_match_docker_compose() {
 }
 
 #[test]
-#[ignore = "compares clients; run with `make test-clients`"]
+#[ignore = "compares clients"]
 fn flags_and_formats_match_docker_cli() {
     let lab = Lab::up("samecli", 1);
     let script = r#"echo 'services: {web: {image: "mesh/whoami:1"}}' | meshctl stack deploy --detach=0 -c - p

@@ -68,7 +68,7 @@ fn relative_directories_become_volumes_and_copies() {
 
 /// Deploys `tests/lab/php`, in which nginx serves the files that PHP writes, and PHP counts them in PostgreSQL.
 #[test]
-#[ignore = "builds an image with PHP; run `make test-full`"]
+#[ignore = "builds an image with PHP"]
 fn php_application_keeps_uploads_and_rows_through_drains() {
     let (lab, dir) = (Lab::up("php", 3), tempfile::tempdir().unwrap());
     lab.shell(

@@ -1,6 +1,6 @@
 //! Tests `meshctl dashboard` in headless Chromium, as a user with the viewer role on another machine.
 //!
-//! `make test-dashboard` installs the browser and runs these tests. They leave a screenshot of every page in
+//! `make test-full` installs the browser and runs these tests. They leave a screenshot of every page in
 //! `target/screenshots`, in the light theme at 1,280 pixels and in the dark theme at 390 pixels.
 
 use std::fmt::Write as _;
@@ -117,7 +117,7 @@ impl<'a> Viewer<'a> {
 }
 
 #[test]
-#[ignore = "needs Chromium; run `make test-dashboard`"]
+#[ignore = "needs Chromium"]
 fn dashboard_shows_denied_traffic_canary_and_failed_node() {
     let shop = Shop::deployed(lab_with_tls(), RECIPES);
     let (lab, ended) = (&shop.lab, AtomicBool::new(false));
@@ -178,7 +178,7 @@ fn dashboard_shows_denied_traffic_canary_and_failed_node() {
 }
 
 #[test]
-#[ignore = "needs Chromium; run `make test-dashboard`"]
+#[ignore = "needs Chromium"]
 fn dashboard_escapes_logs_and_renders_empty_and_large_clusters() {
     let lab = lab_with_tls();
     let viewer = Viewer::start(&lab);
@@ -229,7 +229,7 @@ fn dashboard_escapes_logs_and_renders_empty_and_large_clusters() {
 }
 
 #[test]
-#[ignore = "needs Chromium; run `make test-dashboard`"]
+#[ignore = "needs Chromium"]
 fn dashboard_shows_requests_by_task_and_method() {
     let lab = lab_with_tls();
     lab.must("network create -d overlay net");

@@ -1,4 +1,4 @@
-//! Tests the discovery socket from unprivileged tasks. Traefik and Prometheus are tested only in `make test-clients`.
+//! Tests the discovery socket from unprivileged tasks. Traefik and Prometheus are tested only in `make test-full`.
 
 use std::process::Command;
 use std::{env, fs};
@@ -61,7 +61,7 @@ fn task_keeps_discovery_socket_across_daemon_restart() {
 }
 
 #[test]
-#[ignore = "needs Traefik and Prometheus; run `make test-clients`"]
+#[ignore = "needs Traefik and Prometheus"]
 fn traefik_and_prometheus_discover_services() {
     let lab = lab_with_web("scrape");
 

@@ -145,7 +145,7 @@ fn expand_text(lab: &Lab) {
 }
 
 #[test]
-#[ignore = "deploys the example stack; run `make test-traffic`"]
+#[ignore = "deploys the example stack"]
 fn example_stack_survives_verbose_task_on_docker() {
     in_docker(|| {
         let shop = Shop::deployed(Lab::up("logfill", 3), RECIPES);
@@ -165,7 +165,7 @@ fn example_stack_survives_verbose_task_on_docker() {
 }
 
 #[test]
-#[ignore = "deploys the example stack; run `make test-traffic`"]
+#[ignore = "deploys the example stack"]
 fn example_stack_survives_task_that_fills_its_node() {
     let lab = Lab::native_with_managers("diskfill", 3, 1);
     drop(Disks::mount(&lab, 1, 2 << 30));

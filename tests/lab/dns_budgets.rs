@@ -118,7 +118,7 @@ fn during(flood: impl FnOnce(&AtomicBool) + Send, check: impl FnOnce()) {
 }
 
 #[test]
-#[ignore = "deploys the example stack; run `make test-traffic`"]
+#[ignore = "deploys the example stack"]
 fn example_stack_loses_no_dns_answer_during_flood() {
     let shop = Shop::deployed(Lab::up("dnsflood", 3), RECIPES);
     let lab = &shop.lab;

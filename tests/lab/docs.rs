@@ -111,7 +111,7 @@ fn commands_in_lab_tutorial_succeed() {
 }
 
 #[test]
-#[ignore = "slow; `make test-full` runs it"]
+#[ignore = "slow"]
 fn lab_commands_in_sites_guide_succeed() {
     let (lab, dir) = (Lab::reserve("sitepage"), tempfile::tempdir().unwrap());
     let script = script("docs/guides/sites.md", Some("Try it in the lab"));

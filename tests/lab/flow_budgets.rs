@@ -305,7 +305,7 @@ impl<'a> Site<'a> {
 }
 
 #[test]
-#[ignore = "takes six minutes; run `make test-traffic`"]
+#[ignore = "takes six minutes"]
 fn owners_at_their_limits_do_not_disturb_shop() {
     let folder = tempfile::tempdir().unwrap();
     let meshd = folder.path().join("meshd");

@@ -86,7 +86,7 @@ fn certificate_is_ordered_once_for_all_nodes() {
 }
 
 #[test]
-#[ignore = "waits for a timeout; `make test-gateway` runs it"]
+#[ignore = "waits for a timeout"]
 fn orders_wait_for_every_gateway() {
     let lab = Lab::up("acmewait", 2);
     lab.must("swarm update --dispatcher-heartbeat 20s --replace-after 2m");
@@ -110,7 +110,7 @@ fn orders_wait_for_every_gateway() {
 }
 
 #[test]
-#[ignore = "takes minutes; `make test-gateway` runs it"]
+#[ignore = "takes minutes"]
 fn issuing_and_renewal_survive_killed_leader() {
     let lab = Lab::with_managers("acmekill", 4, 3);
     let ca = Pebble::start(&lab, FRONT, QUARTER).with_mock_dns();
@@ -137,7 +137,7 @@ fn issuing_and_renewal_survive_killed_leader() {
 }
 
 #[test]
-#[ignore = "waits for the back-off; `make test-gateway` runs it"]
+#[ignore = "waits for the back-off"]
 fn late_dns_record_ends_back_off() {
     let lab = Lab::up("acmelate", 2);
     let ca = Pebble::start(&lab, DIRECT, QUARTER).with_mock_dns();
@@ -168,7 +168,7 @@ fn late_dns_record_ends_back_off() {
 }
 
 #[test]
-#[ignore = "waits for renewals; `make test-gateway` runs it"]
+#[ignore = "waits for renewals"]
 fn renewal_follows_lifetime_and_window() {
     for (port, seconds) in [(DIRECT, 45), (FRONT, 300)] {
         let lab = Lab::up("acmenew", 1);
@@ -187,7 +187,7 @@ fn renewal_follows_lifetime_and_window() {
 }
 
 #[test]
-#[ignore = "restores a cluster; `make test-gateway` runs it"]
+#[ignore = "restores a cluster"]
 fn restored_certificate_renews_without_replaces() {
     let lab = Lab::up("acmeback", 1);
     let ca = Pebble::start(&lab, FRONT, QUARTER).with_mock_dns();
@@ -227,7 +227,7 @@ fn set_dns_secret(lab: &Lab, name: &str, text: &str) {
 const TXT_QUERY: &str = "kdig +short @192.0.2.200 _acme-challenge.shop.test TXT";
 
 #[test]
-#[ignore = "needs Knot; `make test-gateway` runs it"]
+#[ignore = "needs Knot"]
 fn wildcard_is_validated_by_dynamic_update() {
     let lab = Lab::up("acmedns", 2);
     let ca = Pebble::start(&lab, DIRECT, QUARTER).with_knot();
@@ -246,7 +246,7 @@ fn wildcard_is_validated_by_dynamic_update() {
 }
 
 #[test]
-#[ignore = "needs Knot; `make test-gateway` runs it"]
+#[ignore = "needs Knot"]
 fn wildcard_is_validated_by_hook() {
     let dir = tempfile::tempdir().unwrap();
     let hook = dir.path().join("hook");
@@ -271,7 +271,7 @@ fn wildcard_is_validated_by_hook() {
 }
 
 #[test]
-#[ignore = "generates RSA keys; `make test-gateway` runs it"]
+#[ignore = "generates RSA keys"]
 fn own_certificate_is_checked_and_rotated() {
     let (lab, dir) = (Lab::up("owncert", 2), tempfile::tempdir().unwrap());
     let script = "for name in a b; do

@@ -27,7 +27,7 @@ fn run_on_client(lab: &Lab, script: &str) -> CmdOutput {
 }
 
 #[test]
-#[ignore = "needs Chromium; run `make test-gateway`"]
+#[ignore = "needs Chromium"]
 fn chromium_loads_application_and_uses_websocket() {
     let (shop, _) = crate::gateway_updates::deploy(Lab::up("gwchrome", 3));
     let (lab, home) = (&shop.lab, tempfile::tempdir().unwrap());
@@ -52,7 +52,7 @@ fn chromium_loads_application_and_uses_websocket() {
 }
 
 #[test]
-#[ignore = "needs testssl.sh; run `make test-gateway`"]
+#[ignore = "needs testssl.sh"]
 fn testssl_finds_no_weakness() {
     let (lab, directory) = (Lab::up("gwssl", 1), tempfile::tempdir().unwrap());
     // testssl.sh objects to an application without any security header.
@@ -118,7 +118,7 @@ fn open(start: &str) -> TcpStream {
 }
 
 #[test]
-#[ignore = "takes a minute; run `make test-gateway`"]
+#[ignore = "takes a minute"]
 fn ten_thousand_idle_connections_stay_usable() {
     withstand("gwidle", 400, |lab, authority| {
         let mut clients: Vec<_> = (0..10_000).map(|_| authority.client(on(1, 443), HOST)).collect();
@@ -131,7 +131,7 @@ fn ten_thousand_idle_connections_stay_usable() {
 }
 
 #[test]
-#[ignore = "needs slowhttptest; run `make test-gateway`"]
+#[ignore = "needs slowhttptest"]
 fn slow_clients_hold_bounded_memory() {
     withstand("gwslow", 700, |lab, _| {
         for (mode, path) in [("-H", ""), ("-B", "upload"), ("-X", "bytes?n=100000000")] {
@@ -146,7 +146,7 @@ fn slow_clients_hold_bounded_memory() {
 }
 
 #[test]
-#[ignore = "takes a minute; run `make test-gateway`"]
+#[ignore = "takes a minute"]
 fn paced_resets_are_limited() {
     let upload = [b"\x83\x86\x04\x07/upload\x01\x10", HOST.as_bytes()].concat();
     // Each batch is accepted before it is reset, which evades the HTTP/2 library's own limit.
@@ -170,7 +170,7 @@ fn paced_resets_are_limited() {
 }
 
 #[test]
-#[ignore = "takes minutes; run `make test-gateway`"]
+#[ignore = "takes minutes"]
 fn slow_upload_finishes_in_constant_memory() {
     withstand("gwupload", 64, |lab, _| {
         let (seconds, chunk) = (count(70, 180), vec![0; 2 << 20]);
@@ -192,7 +192,7 @@ fn slow_upload_finishes_in_constant_memory() {
 }
 
 #[test]
-#[ignore = "takes a minute; run `make test-gateway`"]
+#[ignore = "takes a minute"]
 fn small_frames_cannot_pin_unbounded_memory() {
     withstand("gwpin", 700, |lab, _| {
         // The gateway reads no body while it waits for the authentication service.

@@ -9,7 +9,7 @@ use crate::routes::{GUIDE, block_after};
 const FLOATING: &str = "192.0.2.100";
 
 #[test]
-#[ignore = "needs keepalived; run by `make test-gateway`"]
+#[ignore = "needs keepalived"]
 fn floating_address_survives_node_and_gateway_failures() {
     let (lab, dir) = (Lab::up("vrrp", 3), tempfile::tempdir().unwrap());
     lab.must(&format!("service create --name shop --mode global -p {HOST}:80/https mesh/whoami:1"));
@@ -43,7 +43,7 @@ fn floating_address_survives_node_and_gateway_failures() {
 }
 
 #[test]
-#[ignore = "needs Traefik; run by `make test-gateway`"]
+#[ignore = "needs Traefik"]
 fn hosts_move_from_traefik_through_the_fallback() {
     let (lab, dir) = (Lab::up("leave", 2), tempfile::tempdir().unwrap());
     let run = |script: &str| lab.shell(dir.path(), script).ok();

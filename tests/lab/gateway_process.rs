@@ -11,7 +11,7 @@ use crate::helpers::{has_exited, pid};
 use crate::ingress::on;
 
 #[test]
-#[ignore = "run `make test-gateway`"]
+#[ignore = "slow"]
 fn occupied_port_is_reported_and_stalls_no_update() {
     let lab = Lab::up("gwport", 2);
     assert_eq!(pid(&lab, 2, "gateway"), None);
@@ -39,7 +39,7 @@ fn occupied_port_is_reported_and_stalls_no_update() {
 }
 
 #[test]
-#[ignore = "run `make test-gateway`"]
+#[ignore = "slow"]
 fn keys_survive_upgrade_without_managers_and_leave_ends_all_gateways() {
     let installed = tempfile::tempdir().unwrap();
     let meshd = installed.path().join("meshd");

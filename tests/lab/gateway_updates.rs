@@ -42,7 +42,7 @@ fn while_ordering(shop: &Shop, authority: &Authority, work: impl FnOnce()) -> us
 }
 
 #[test]
-#[ignore = "takes minutes; run `make test-gateway`"]
+#[ignore = "takes minutes"]
 fn updates_and_power_loss_fail_no_request() {
     let (shop, authority) = deploy(Lab::up("gwupdate", 3));
     let lab = &shop.lab;
@@ -73,7 +73,7 @@ fn ping(socket: &mut Client) {
 }
 
 #[test]
-#[ignore = "takes minutes; run `make test-gateway`"]
+#[ignore = "takes minutes"]
 fn changes_keep_connections_and_upgrade_fails_no_request() {
     let installed = tempfile::tempdir().unwrap();
     let meshd = installed.path().join("meshd");
@@ -130,7 +130,7 @@ fn changes_keep_connections_and_upgrade_fails_no_request() {
 }
 
 #[test]
-#[ignore = "takes a minute; run `make test-gateway`"]
+#[ignore = "takes a minute"]
 fn canary_is_judged_with_one_keep_alive_client() {
     let lab = Lab::up("gwcanary", 2);
     let authority = create_web(&lab, "--replicas 3 --update-canary 10% --rollback-monitor 1s");

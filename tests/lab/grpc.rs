@@ -130,7 +130,7 @@ impl Calls {
 }
 
 #[test]
-#[ignore = "needs the gRPC libraries; run `make test-requests`"]
+#[ignore = "needs the gRPC libraries"]
 fn calls_behave_as_without_proxy() {
     let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     let headers = [["traceparent", trace], ["tracestate", "a=1"], ["x-twice", "2"], ["x-twice", "1"]];
@@ -169,7 +169,7 @@ fn calls_behave_as_without_proxy() {
 }
 
 #[test]
-#[ignore = "needs the gRPC libraries; run `make test-requests`"]
+#[ignore = "needs the gRPC libraries"]
 fn one_channel_spreads_evenly_and_uses_new_replicas() {
     for (client, server) in [(PYTHON, NODE), (NODE, PYTHON)] {
         let site = Site::new(lab_with_network("grpceven"), server, "");
@@ -188,7 +188,7 @@ fn one_channel_spreads_evenly_and_uses_new_replicas() {
 }
 
 #[test]
-#[ignore = "needs the gRPC libraries; run `make test-requests`"]
+#[ignore = "needs the gRPC libraries"]
 fn stream_ends_at_drain_limit() {
     let site = Site::new(lab_with_network("grpcend"), PYTHON, "--label mesh.drain=20s");
     let mut channel = site.channel(PYTHON, PROXIED);
@@ -204,7 +204,7 @@ fn stream_ends_at_drain_limit() {
 }
 
 #[test]
-#[ignore = "needs the gRPC libraries; run `make test-requests`"]
+#[ignore = "needs the gRPC libraries"]
 fn canary_is_judged_with_one_channel_in_encrypted_cluster() {
     let lab = Lab::with("grpccan", &["--nodes=2", "--encryption=on"]);
     lab.must("network create -d overlay net");
@@ -233,7 +233,7 @@ fn canary_is_judged_with_one_channel_in_encrypted_cluster() {
 }
 
 #[test]
-#[ignore = "needs the gRPC libraries; run `make test-requests`"]
+#[ignore = "needs the gRPC libraries"]
 fn retries_stay_within_budget_during_outage() {
     let site = Site::new(lab_with_network("grpcout"), PYTHON, "");
     let mut channel = site.channel(PYTHON, PROXIED);
@@ -256,7 +256,7 @@ fn retries_stay_within_budget_during_outage() {
 }
 
 #[test]
-#[ignore = "needs the gRPC libraries; run `make test-requests`"]
+#[ignore = "needs the gRPC libraries"]
 fn slow_and_failing_tasks_are_avoided() {
     let site = Site::new(lab_with_network("grpcbad"), PYTHON, "");
     let mut channel = site.channel(PYTHON, PROXIED);

@@ -349,7 +349,7 @@ fn audit_records(world: &World, check: &dyn Fn()) {
 }
 
 #[test]
-#[ignore = "takes five minutes; run `make test-traffic`"]
+#[ignore = "takes five minutes"]
 fn owners_at_manager_limits_do_not_disturb_shop() {
     mesh_tests::raise_descriptor_limit().unwrap();
     let lab = Lab::with_env("managers", &["--nodes", "4"], &[("MESHD_TLS_ADDR", "0.0.0.0")]);

@@ -93,7 +93,7 @@ fn label_spreads_requests_of_one_connection() {
 }
 
 #[test]
-#[ignore = "run `make test-requests`"]
+#[ignore = "slow"]
 fn kernel_balances_while_proxy_is_dead_and_doctor_reports_it() {
     let (lab, caller, web) = caller_and_web("fallback");
     lab.must("service update -q --protocol 80/http web");
@@ -132,7 +132,7 @@ fn kernel_balances_while_proxy_is_dead_and_doctor_reports_it() {
 }
 
 #[test]
-#[ignore = "run `make test-requests`"]
+#[ignore = "slow"]
 fn proxy_that_cannot_start_stalls_no_update() {
     let (lab, caller, web) = caller_and_web("noproxy");
     let spread = || reached(&mut inside(&lab, &caller, || TcpStream::connect(web)).unwrap()).len();
@@ -161,7 +161,7 @@ pub fn kill_task(lab: &Lab, service: &str) {
 }
 
 #[test]
-#[ignore = "takes minutes; run `make test-requests`"]
+#[ignore = "takes minutes"]
 fn updates_fail_no_order_and_kills_repeat_none() {
     let orders = Orders::deploy(Lab::up("rqupdate", 3));
     let lab = &orders.shop.lab;

@@ -294,7 +294,7 @@ fn link_fault_survives_reboot_until_healed() {
 }
 
 #[test]
-#[ignore = "slow; `make test-full` runs it"]
+#[ignore = "slow"]
 fn nat_with_random_ports_is_relayed() {
     let sites = Sites::start("random", &[OneToOne, Home, RandomPorts, RandomPorts]);
     sites.wait_for_paths(&[0, 0, 2, 2, 2]);
@@ -304,7 +304,7 @@ fn nat_with_random_ports_is_relayed() {
 }
 
 #[test]
-#[ignore = "slow; `make test-full` runs it"]
+#[ignore = "slow"]
 fn sites_reconnect_after_reboot_with_new_addresses() {
     let sites = Sites::start("reboot", &[OneToOne, Home, Home, Ipv6]);
     let lab = &sites.lab;
@@ -324,7 +324,7 @@ fn sites_reconnect_after_reboot_with_new_addresses() {
 }
 
 #[test]
-#[ignore = "prints measurements; `make test-full` runs it"]
+#[ignore = "prints measurements"]
 fn traffic_recovers_from_path_changes() {
     let sites = Sites::start("recover", &[Home, Home]);
     let lab = &sites.lab;
@@ -343,7 +343,7 @@ fn traffic_recovers_from_path_changes() {
 }
 
 #[test]
-#[ignore = "prints measurements; `make test-full` runs it"]
+#[ignore = "prints measurements"]
 fn streams_complete_over_lossy_and_slow_links() {
     const STREAMS: usize = 8;
     const BYTES: usize = 4 << 20;

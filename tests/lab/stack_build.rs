@@ -106,7 +106,7 @@ fn release_sends_only_changed_layers() {
 }
 
 #[test]
-#[ignore = "repeats a test with another builder; `make test-full` runs it"]
+#[ignore = "repeats a test with another builder"]
 fn docker_builds_releases() {
     let lab = Lab::native_with_managers("dbuild", 2, 1);
     lab.start_default_engine(1);
@@ -115,7 +115,7 @@ fn docker_builds_releases() {
 }
 
 #[test]
-#[ignore = "repeats a test with another builder; `make test-full` runs it"]
+#[ignore = "repeats a test with another builder"]
 fn preview_on_engine_of_node_keeps_its_tags() {
     in_docker(|| {
         let lab = Lab::up("ownbuild", 1);
@@ -132,7 +132,7 @@ fn preview_on_engine_of_node_keeps_its_tags() {
 }
 
 #[test]
-#[ignore = "builds and sends a Debian image; `make test-full` runs it"]
+#[ignore = "builds and sends a Debian image"]
 fn example_stack_is_released_with_one_command() {
     let shop = Shop::deployed(Lab::up("source", 3), "");
     let laptop = Laptop::new(&shop.lab);

@@ -75,7 +75,7 @@ fn killed_tasks(lab: &Lab) -> Vec<Value> {
 
 /// Each order is one unary gRPC call, which the application does not repeat.
 #[test]
-#[ignore = "takes ten minutes; run `make test-traffic`"]
+#[ignore = "takes ten minutes"]
 fn twenty_updates_with_shutdown_recipes_lose_no_request() {
     let shop = Shop::deployed(Lab::up("recipes", 3), RECIPES);
     let update = || {
@@ -89,7 +89,7 @@ fn twenty_updates_with_shutdown_recipes_lose_no_request() {
 }
 
 #[test]
-#[ignore = "takes two minutes; run `make test-traffic`"]
+#[ignore = "takes two minutes"]
 fn update_without_shutdown_recipes_reports_every_kill() {
     let shop = Shop::deployed(Lab::up("nograce", 3), "");
     let mut printed = String::new();
@@ -134,7 +134,7 @@ fn assert_stays(lab: &Lab, what: &str, holds: impl Fn(&[(String, Health, String)
 }
 
 #[test]
-#[ignore = "takes ten minutes; run `make test-traffic`"]
+#[ignore = "takes ten minutes"]
 fn map_never_shows_broken_service_as_healthy() {
     let shop = Shop::deployed(Lab::up("broken", 3), "");
     let lab = &shop.lab;

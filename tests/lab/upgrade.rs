@@ -1,4 +1,4 @@
-//! Tests a rolling upgrade under load, with the binaries of two releases. `make test-upgrade` builds the other release
+//! Tests a rolling upgrade under load, with the binaries of two releases. `make test-full` builds the other release
 //! with `tests/upgrade/build`, and passes its directory in `MESH_OTHER_BIN`.
 
 use std::collections::BTreeMap;
@@ -44,7 +44,7 @@ struct Cluster {
 }
 
 fn other_release() -> PathBuf {
-    std::env::var_os("MESH_OTHER_BIN").expect("`make test-upgrade` should set MESH_OTHER_BIN").into()
+    std::env::var_os("MESH_OTHER_BIN").expect("`make test-full` should set MESH_OTHER_BIN").into()
 }
 
 impl Cluster {
@@ -265,7 +265,7 @@ impl Cluster {
 }
 
 #[test]
-#[ignore = "needs a second build; run `make test-upgrade`"]
+#[ignore = "needs a second build"]
 fn upgrade_to_next_version_disturbs_no_traffic() {
     let (old, new) = (bin(), other_release());
     let cluster = Cluster::start("next", &old);
@@ -310,7 +310,7 @@ fn upgrade_to_next_version_disturbs_no_traffic() {
 }
 
 #[test]
-#[ignore = "needs a second build; run `make test-upgrade`"]
+#[ignore = "needs a second build"]
 fn upgrade_from_last_release_disturbs_no_traffic() {
     let (old, new) = (other_release(), bin());
     let cluster = Cluster::start("release", &old);
@@ -350,7 +350,7 @@ fn upgrade_from_last_release_disturbs_no_traffic() {
 }
 
 #[test]
-#[ignore = "takes two minutes; run `make test-encryption`"]
+#[ignore = "takes two minutes"]
 fn encryption_switch_and_new_executable_disturb_no_traffic() {
     let copy = TempDir::new().unwrap();
     fs::copy(bin().join("meshd"), copy.path().join("meshd")).unwrap();

@@ -240,7 +240,7 @@ fn compare(ours: &str, theirs: &str) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs docker-compose; run `make test-clients`"]
+#[ignore = "needs docker-compose"]
 fn generated_projects_match_docker_compose() {
     let (mut compared, mut failures) = (0, Vec::new());
     for seed in 0.. {

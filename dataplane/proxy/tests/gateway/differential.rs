@@ -101,7 +101,7 @@ async fn outcome(proxy: SocketAddr, task: &Task, case: &str) -> Outcome {
 }
 
 #[tokio::test]
-#[ignore = "needs Caddy and HAProxy; run `make test-gateway`"]
+#[ignore = "needs Caddy and HAProxy"]
 async fn gateway_agrees_with_caddy_and_haproxy() {
     let (world, task) = World::with_task(Options::default()).await;
     let config =

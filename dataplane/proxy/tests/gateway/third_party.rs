@@ -45,7 +45,7 @@ pub async fn haproxy(mode: &str, server: &str) -> Server {
 }
 
 #[tokio::test]
-#[ignore = "needs HAProxy; run `make test-gateway`"]
+#[ignore = "needs HAProxy"]
 async fn gateway_reads_proxy_protocol_from_haproxy() {
     let (mut world, _task) = World::with_task(Options::default()).await;
     (world.table.settings.trusted_proxies, world.table.settings.proxy_protocol) =
@@ -60,7 +60,7 @@ async fn gateway_reads_proxy_protocol_from_haproxy() {
 }
 
 #[tokio::test]
-#[ignore = "needs Python's gRPC library; run `make test-gateway`"]
+#[ignore = "needs Python's gRPC library"]
 async fn gateway_carries_all_kinds_of_grpc_call() {
     const PROGRAM: &str = include_str!("grpc_calls.py");
     let (mut world, server) = (World::new().await, Server::start("/usr/bin/python3", PROGRAM).await);
