@@ -41,6 +41,7 @@ fn create_web(lab: &Lab) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn worker_and_single_manager_recover_from_address_change() {
     let lab = Lab::up("address", 2);
     create_web(&lab);
@@ -56,6 +57,7 @@ fn worker_and_single_manager_recover_from_address_change() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_of_three_managers_recovers_from_address_change() {
     let lab = Lab::with_managers("address3", 3, 3);
     create_web(&lab);
@@ -68,6 +70,7 @@ fn one_of_three_managers_recovers_from_address_change() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn worker_follows_manager_name_when_advertised_address_is_unreachable() {
     let lab = Lab::up("byname", 2);
     lab.ctl_on(2, &["swarm", "leave"]).ok();

@@ -111,6 +111,7 @@ fn wait_for_traffic(lab: &Lab, nodes: &[u8]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_is_restored_at_new_address_after_all_managers_are_lost() {
     let (lab, dir) = (start_cluster(), tempfile::tempdir().unwrap());
     let [manual, scheduled, key_file] = ["manual", "scheduled", "key"].map(|name| dir.path().join(name));

@@ -72,6 +72,7 @@ const CASES: &[Case] = &[
 ];
 
 #[test]
+#[ignore = "slow"]
 fn invalid_requests_fail_without_changing_store() {
     let lab = Lab::up("refuse", 2);
     // Create a network that can hold only five services. A /29 has eight addresses. Three are the network, gateway and

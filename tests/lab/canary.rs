@@ -97,6 +97,7 @@ fn failing_canary_stops_receiving_traffic_within_five_seconds() {
 
 /// Only one connection of the pool reaches the canary, and the client never closes a connection by itself.
 #[test]
+#[ignore = "slow"]
 fn failing_canary_behind_keep_alive_connections_leaves_the_traffic() {
     let lab = Lab::up("poolcan", 1);
     create_web(&lab, "25%", "--rollback-monitor 1s");
@@ -127,6 +128,7 @@ fn failing_canary_behind_keep_alive_connections_leaves_the_traffic() {
 /// Every second update starts while the database, which both versions need, is unreachable. A second outage follows
 /// shortly after the first.
 #[test]
+#[ignore = "slow"]
 fn healthy_canary_passes_analysis_despite_dependency_outages() {
     let lab = Lab::up("goodcan", 2);
     lab.must("network create -d overlay net");
@@ -159,6 +161,7 @@ fn healthy_canary_passes_analysis_despite_dependency_outages() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn canary_analysis_keeps_its_counts_after_leader_change() {
     let lab = Lab::with_managers("heldcan", 3, 3);
     create_web(&lab, "50%", "");

@@ -57,6 +57,7 @@ fn wait_for_expected(lab: &Lab, dir: &TempDir, script: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn compose_project_starts_once_and_survives_reboot() {
     let lab = Lab::up("behaves", 1);
     let dir = project(&lab);

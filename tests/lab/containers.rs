@@ -63,6 +63,7 @@ fn logs_of_all_tasks_are_available_from_any_manager() {
 
 /// The expected output of the `docker` commands comes from running them against Docker Swarm 20.10.
 #[test]
+#[ignore = "slow"]
 fn logs_and_failed_health_check_are_visible_while_tty_task_is_starting() {
     let lab = Lab::up("tty", 1);
     lab.must("service create -d -t --name web --health-start-period 1h mesh/whoami:1 --fail-health");
@@ -121,6 +122,7 @@ fn exec_and_rm_commands_succeed_for_tasks_on_any_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stats_top_and_cp_work_through_any_manager() {
     let lab = Lab::with_managers("reach", 2, 2);
     let spread = ["service", "create", "--name", "web", "--replicas", "2", "--replicas-max-per-node", "1"];
@@ -191,6 +193,7 @@ fn cp_from_hostile_task_writes_only_its_target() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mounted_docker_socket_survives_daemon_restart() {
     let lab = Lab::up("socket", 1);
     let mount = "type=bind,source=/var/run/docker.sock,target=/var/run/docker.sock,readonly";

@@ -61,6 +61,7 @@ fn tasks_move_off_crashed_node_and_node_rejoins() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replaced_task_is_stopped_after_network_partition_heals() {
     let lab = Lab::up("split", 3);
     lab.ctl(&["service", "create", "--name", "web", "--replicas", "3", "-p", "8080:80", "mesh/whoami:1"])

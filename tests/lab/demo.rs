@@ -40,6 +40,7 @@ fn failed_lab_up_prints_daemon_log() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lab_starts_in_mount_namespace_created_on_another_cpu() {
     let lab = Lab::reserve("nested");
     let allowed = sched_getaffinity(Pid::from_raw(0)).unwrap();

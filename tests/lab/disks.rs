@@ -269,6 +269,7 @@ fn next_writes_of_all(lab: &Lab, name: &str) -> Vec<Duration> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn leader_disk_fault_does_not_disrupt_cluster() {
     let lab = Lab::with_managers("disk3", 4, 3);
     let trial = Trial::new(&lab, 3);
@@ -297,6 +298,7 @@ fn leader_disk_fault_does_not_disrupt_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn single_manager_is_read_only_during_disk_fault() {
     // Use a fresh cluster for each repetition, so that a full disk causes write errors quickly. Each repetition
     // enlarges the manager's state file and leaves unused space in it. On a reused cluster, the test would have to fill

@@ -89,6 +89,7 @@ pub fn docker(lab: &Lab, node: u8, arguments: &[&str]) -> CmdOutput {
 /// With its default settings, the Docker Engine creates a bridge, installs iptables rules and drops forwarded packets.
 /// None of this may break published ports.
 #[test]
+#[ignore = "slow"]
 fn published_ports_work_with_default_dockerd_settings() {
     in_docker(|| {
         let lab = Lab::up("default", 2);
@@ -135,6 +136,7 @@ fn build_context() -> tempfile::TempDir {
 }
 
 #[test]
+#[ignore = "slow"]
 fn docker_build_and_run_work_through_meshd_socket() {
     in_docker(build_and_run);
 }

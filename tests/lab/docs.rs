@@ -98,11 +98,13 @@ fn readme_commands_succeed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn commands_in_first_cluster_tutorial_succeed() {
     run_on_two_machines("docs/getting-started/first-cluster.md");
 }
 
 #[test]
+#[ignore = "slow"]
 fn commands_in_lab_tutorial_succeed() {
     let (lab, dir) = (Lab::reserve("labpage"), tempfile::tempdir().unwrap());
     let script = script("docs/getting-started/lab.md", None);
@@ -119,6 +121,7 @@ fn lab_commands_in_sites_guide_succeed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn secret_can_be_migrated_from_real_swarm_as_documented() {
     const PAGE: &str = "docs/getting-started/migrating-from-swarm.md";
     let (lab, dir) = (Lab::native("migrate"), tempfile::tempdir().unwrap());

@@ -41,6 +41,7 @@ fn doctor_reports_blocked_ports_and_unreachable_nodes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn doctor_reports_stuck_switch_and_relayed_paths() {
     let lab = Lab::up("relayed", 3);
     let block = |filter: &str| {

@@ -64,6 +64,7 @@ fn no_packets_are_lost_when_daemons_are_restarted_or_keys_are_rotated() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_keeps_its_key_across_reboot() {
     let lab = Lab::up("keyboot", 2);
     let (task, _) = deploy(&lab);

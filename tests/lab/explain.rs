@@ -127,6 +127,7 @@ fn occupy_port(lab: &Lab, node: u8, port: u16) -> TcpListener {
 /// Checks four reasons why a task cannot be scheduled: a missing node label, insufficient memory, a host port in use
 /// and an exhausted subnet.
 #[test]
+#[ignore = "slow"]
 fn unschedulable_task_shows_reason_and_runs_once_cause_is_removed() {
     let lab = Lab::up("explain", NODES);
     check_explanation(

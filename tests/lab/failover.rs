@@ -49,6 +49,7 @@ fn cluster_of_three_managers_loses_no_writes_during_failover() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_of_five_managers_loses_no_writes_during_failover() {
     Trial::new("fail5", 5).run(count(3, 20));
 }

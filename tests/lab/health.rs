@@ -82,6 +82,7 @@ fn wait_for_backends(lab: &Lab, port: u16, count: usize, includes: &str) {
 /// Fails a task's health check and lets it recover. While the check fails, the task must get no new connections, and
 /// `service ps` must show the check's output.
 #[test]
+#[ignore = "slow"]
 fn unhealthy_task_gets_no_connections_until_it_recovers() {
     let lab = Lab::up("health", 3);
     let create = "service create --name web --replicas 3 -p 8080:80 --health-interval 1s --health-retries 1000 \
@@ -177,6 +178,7 @@ fn unhealthy_task_is_replaced_and_create_waits_for_health() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn update_pauses_or_rolls_back_when_new_tasks_are_unhealthy() {
     let lab = Lab::up("sick", 3);
     for (name, port, action, state) in

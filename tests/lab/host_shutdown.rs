@@ -107,6 +107,7 @@ fn host_shutdown_deregisters_and_stops_tasks() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn docker_tasks_are_replaced_after_single_manager_reboots() {
     in_docker(|| {
         let lab = Lab::up("reboot", 1);

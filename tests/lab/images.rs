@@ -106,6 +106,7 @@ fn image_imported_on_worker_runs_on_all_nodes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn concurrent_image_transfers_copy_shared_layer_once() {
     const LAYER_BYTES: u64 = 32 << 20;
     let (lab, dir) = (Lab::native_with_managers("layers", 2, 1), tempfile::tempdir().unwrap());

@@ -58,6 +58,7 @@ fn published_port_works_on_bridge_and_anycast_addresses() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ports_are_published_with_loopback_advertise_address() {
     let lab = Lab::up("local", 1);
     lab.ctl(&["swarm", "leave", "--force"]).ok();

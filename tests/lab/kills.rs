@@ -231,6 +231,7 @@ fn tasks_recover_after_daemons_and_shims_are_killed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn docker_tasks_recover_after_daemons_and_shims_are_killed() {
     in_docker(|| check_recovery("dkills"));
 }

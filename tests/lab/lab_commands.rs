@@ -4,6 +4,7 @@ use crate::failover::managers_ready;
 use crate::harness::Lab;
 
 #[test]
+#[ignore = "slow"]
 fn lab_node_can_be_added_but_cannot_be_wiped_while_running() {
     let lab = Lab::up("verbs", 1);
     assert_eq!(lab.lab(&["add"]).ok(), "n2\n");

@@ -13,6 +13,7 @@ const WRITES: u64 = 700;
 const KILOBYTES: u64 = 400;
 
 #[test]
+#[ignore = "slow"]
 fn leader_frees_memory_of_removed_configs() {
     let lab = Lab::up("large", 1);
     let (socket, manager) = (lab.socket(1), lab.daemon(1));

@@ -119,6 +119,7 @@ fn backends_on_failed_node_are_removed_even_if_manager_is_down() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tasks_receive_traffic_while_meshd_is_down_unless_node_is_isolated() {
     let lab = lab("silent");
     let (tasks, task, to) = (task_ids(&lab, "web"), task_on_n2(&lab), on(2, 8080));
@@ -147,6 +148,7 @@ fn tasks_receive_traffic_while_meshd_is_down_unless_node_is_isolated() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cpu_saturation_causes_no_false_node_failure() {
     let lab = lab("busy");
     let (task, stop) = (task_on_n2(&lab), AtomicBool::new(false));

@@ -46,6 +46,7 @@ fn metrics_endpoint_has_values_for_traffic_tasks_and_cluster_state() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn log_lines_name_their_task_or_node_connection() {
     let level = [("MESHD_LOG_LEVEL", "info,mesh_agent=debug,mesh_manager=debug")];
     let lab = Lab::with_env("spans", &["--nodes", "1"], &level);

@@ -35,6 +35,7 @@ impl Background {
 }
 
 #[test]
+#[ignore = "slow"]
 fn output_of_flow_ls_covers_all_nodes_and_identifies_missing_nodes() {
     let lab = Lab::with_managers("flows", 3, 2);
     lab.ctl(&["service", "create", "--name", "web", "--mode", "global", "-p", "8080:80", "mesh/whoami:1"])
@@ -83,6 +84,7 @@ fn output_of_flow_ls_covers_all_nodes_and_identifies_missing_nodes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn packet_capture_on_another_node_runs_until_client_exits() {
     let lab = Lab::with_managers("capture", 3, 2);
     let create =

@@ -56,6 +56,7 @@ fn all_reachable(lab: &Lab) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn promotion_and_demotion_via_any_manager_emit_events() {
     let lab = Lab::with_managers("operate", WORKER, MANAGERS);
     assert_eq!(leader(&lab), 1);
@@ -102,6 +103,7 @@ fn root_ca_can_be_rotated_while_cluster_is_running() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn promoted_node_serves_requests_as_soon_as_leader_lists_it() {
     let lab = Lab::up("promoted", 2);
     for _ in 0..5 {

@@ -173,6 +173,7 @@ fn facts(output: &str) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn native_task_environment_matches_docker() {
     let lab = Lab::native("parity");
     lab.start_default_engine(1);

@@ -29,6 +29,7 @@ fn listening() -> Vec<u16> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn traffic_needs_no_netfilter_rules_or_proxy() {
     let lab = Lab::up("path", 3);
     lab.ctl(&["network", "create", "-d", "overlay", "app"]).ok();

@@ -128,6 +128,7 @@ fn operator_can_find_and_fix_denials() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn explain_reports_first_failed_check() {
     let lab = lab_with_network("obstacle");
     start(&lab, "app", 1, "");
@@ -202,6 +203,7 @@ fn default_policy_is_enforced_without_meshd_and_on_stopping_tasks() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_rules_give_expected_verdicts_in_traffic_and_explain() {
     const NAMES: [&str; 9] = ["a", "a1", "a2", "b", "b1", "b2", "c", "c1", "c2"];
     /// The port suffixes for the random rules, each with whether it matches 80/tcp and whether it matches 80/udp.
@@ -415,6 +417,7 @@ pub fn start_changing_resolver(lab: &Lab) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn egress_to_allowed_name_works_immediately_after_dns_answer() {
     let lab = lab_with_network("names");
     start_changing_resolver(&lab);

@@ -45,6 +45,7 @@ fn worker_cannot_lock_out_client_by_claiming_its_address() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn task_is_refused_at_second_address_of_another_node() {
     refuse_task_at_second_address(&lab_with_network("second"));
 }

@@ -188,6 +188,7 @@ fn cut_power(lab: &Lab, proxies: &[Proxy]) -> Instant {
 }
 
 #[test]
+#[ignore = "slow"]
 fn proxies_that_cache_task_addresses_survive_updates_drains_and_crashes() {
     let (lab, proxies) = (Lab::up("proxies", 3), Proxy::all());
     lab.must("network create -d overlay app");

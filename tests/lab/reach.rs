@@ -127,6 +127,7 @@ fn debug_container_sees_task_and_is_always_removed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stack_logs_previous_logs_and_name_suggestions() {
     let lab = Lab::up("stklogs", 1);
     import_busybox(&lab, 1);

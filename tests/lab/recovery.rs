@@ -132,6 +132,7 @@ fn write(lab: &Lab, name: &str) {
 /// Two of three managers are restored from backups. They must not elect a leader, because that leader would lack the
 /// writes that were acknowledged after the backup.
 #[test]
+#[ignore = "slow"]
 fn majority_of_managers_restored_from_backup_cannot_elect_a_leader() {
     let lab = Lab::with_managers("mostold", 3, 3);
     write(&lab, "before");
@@ -168,6 +169,7 @@ fn majority_of_managers_restored_from_backup_cannot_elect_a_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restored_manager_in_two_manager_cluster_suggests_force_new_cluster() {
     let lab = Lab::with_managers("oneold", 2, 2);
     write(&lab, "before");

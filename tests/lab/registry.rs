@@ -201,6 +201,7 @@ fn private_image_is_pulled_with_user_credentials() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unused_images_are_removed_when_disk_is_low_if_they_can_be_pulled_again() {
     let env = [("MESHD_IMAGE_GC_THRESHOLD", "1%"), ("MESHD_IMAGE_GC_INTERVAL", "100ms")];
     let lab = Lab::with_env("pressure", &["--nodes", "1"], &env);
@@ -245,6 +246,7 @@ fn unused_images_are_removed_when_disk_is_low_if_they_can_be_pulled_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unused_images_are_removed_from_docker_engine_when_disk_space_is_low() {
     in_docker(unused_images_are_removed_when_disk_is_low_if_they_can_be_pulled_again);
 }

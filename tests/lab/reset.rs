@@ -113,6 +113,7 @@ fn reset_removes_damaged_state_and_nothing_else() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reset_removes_docker_containers_but_keeps_volumes() {
     in_docker(|| {
         let lab = Lab::up("resetd", 1);

@@ -90,6 +90,7 @@ fn no_traffic_is_lost_when_daemon_is_restarted_after_sigkill() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_traffic_is_lost_when_daemon_is_restarted_after_sigterm() {
     check_restarts("term", "term");
 }

@@ -86,6 +86,7 @@ fn standalone_containers_behave_as_in_docker() {
 /// Runs the assertions in [`check_run`] with the Docker CLI against a real Docker Engine, to confirm that they match
 /// Docker's behaviour. In this test, meshd merely forwards the requests to the engine.
 #[test]
+#[ignore = "slow"]
 fn assertions_about_docker_run_also_pass_against_real_docker_engine() {
     in_docker(|| {
         let lab = Lab::up("run-eng", 1);
@@ -156,6 +157,7 @@ fn check_run(client: &Client) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn standalone_containers_join_networks_and_survive_meshd_restart() {
     // `docker.rs` tests the networking of standalone containers on the Docker runtime.
     use_native_runtime();

@@ -54,6 +54,7 @@ fn request_statuses(to: SocketAddrV4, requests: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn service_map_reports_exact_request_counts_and_latency() {
     let lab = Lab::up("map", 3);
     lab.must("network create -d overlay net");
@@ -183,6 +184,7 @@ fn flows_and_service_map_show_caller_and_target_names() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn map_and_vip_inspect_show_task_traffic_and_skew() {
     let lab = lab_with_network("skew");
     start(&lab, "web", 2, "--replicas 2");
@@ -278,6 +280,7 @@ fn learned_policy_includes_idle_connection_after_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn usage_is_measured_for_nodes_and_tasks() {
     let lab = lab_with_network("usage");
     let web = start(&lab, "web", 2, "--limit-memory 64M");

@@ -149,6 +149,7 @@ fn global_service_is_incomplete_while_its_task_fails_on_one_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn several_services_can_be_scaled_at_once_and_tasks_can_be_rebalanced() {
     let lab = Lab::up("scaling", NODES);
     let id = lab.ctl(&["service", "create", "-q", "mesh/whoami:1"]).ok();

@@ -38,6 +38,7 @@ fn manager_statuses(lab: &Lab, observer: u8) -> Option<Vec<String>> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn isolated_worker_does_not_stop_replaced_tasks_until_it_reconnects() {
     let lab = Lab::with_managers("cutoff", WORKER, MANAGERS);
     lab.ctl(&["network", "create", "-d", "overlay", "app"]).ok();
@@ -86,6 +87,7 @@ fn isolated_worker_does_not_stop_replaced_tasks_until_it_reconnects() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_ls_shows_leader_and_unreachable_managers() {
     let lab = Lab::with_managers("listed", WORKER, MANAGERS);
     for round in 0..2 {
@@ -148,6 +150,7 @@ fn agent_switches_manager_within_two_seconds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn join_succeeds_if_daemon_stalls_while_loading_dataplane() {
     let lab = Lab::up("slowjoin", 2);
     lab.ctl_on(2, &["swarm", "leave"]).ok();

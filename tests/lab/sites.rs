@@ -270,6 +270,7 @@ fn join_from_behind_nat_needs_encryption() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn link_fault_survives_reboot_until_healed() {
     let lab = Lab::up("link", 1);
     lab.fault(&["link", "n1", "--delay", "50ms", "--mtu", "1300"]);

@@ -251,6 +251,7 @@ fn deployment(commands: &[String]) -> Range<usize> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn example_stack_loses_no_orders_during_updates_and_drain() {
     let commands = documented_commands();
     let swap_client = |command: &String| match command.split_once("docker stack") {

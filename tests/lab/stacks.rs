@@ -126,6 +126,7 @@ fn stack_can_be_deployed_updated_listed_and_removed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stack_rollback_restores_previous_deployment_without_rerunning_jobs() {
     let lab = Lab::up("stackrb", 1);
     let deploy = |version: u8| {

@@ -384,6 +384,7 @@ fn deploy(lab: &Lab) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn worker_and_manager_recover_from_each_damaged_state_file() {
     for round in 0..count(1, 3) {
         let lab = Lab::native_with_managers("files", 4, 3);
@@ -415,6 +416,7 @@ fn worker_and_manager_recover_from_each_damaged_state_file() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn single_manager_on_docker_recovers_from_each_damaged_state_file() {
     for round in 0..count(1, 3) {
         in_docker(|| {

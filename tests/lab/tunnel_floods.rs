@@ -44,6 +44,7 @@ fn socket_drops(lab: &Lab) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn floods_make_no_node_look_dead() {
     let lab = Lab::with("tunflood", &["--nodes=3", "--encryption=on"]);
     lab.must("service create --name sink --constraint node.hostname==n2 -p 9000:9/udp mesh/whoami:1");

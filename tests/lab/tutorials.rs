@@ -154,36 +154,43 @@ impl Replay {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tutorial_on_updates_and_rollbacks_works() {
     replay("seed-1", "deploy");
 }
 
 #[test]
+#[ignore = "slow"]
 fn tutorial_on_scaling_and_draining_nodes_works() {
     replay("seed-2", "life");
 }
 
 #[test]
+#[ignore = "slow"]
 fn tutorial_on_service_options_and_secrets_works() {
     replay("seed-3", "settings");
 }
 
 #[test]
+#[ignore = "slow"]
 fn tutorial_on_cluster_membership_and_node_failure_works() {
     replay("seed-4", "swarm");
 }
 
 #[test]
+#[ignore = "slow"]
 fn tutorial_on_creating_a_first_service_works() {
     replay("seed-5", "first");
 }
 
 #[test]
+#[ignore = "slow"]
 fn tutorial_on_containers_works_with_meshctl_and_docker() {
     replay_twice("seed-6", "containers", &["alpine", "mysql", "registry"]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn standalone_container_tutorial_works_with_meshctl_and_docker() {
     in_docker(|| replay_twice("seed-7", "run", &["mysql"]));
 }

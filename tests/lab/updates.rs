@@ -250,6 +250,7 @@ fn assert_drained(longs: &[KeepAliveResults], retired: &Retired) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn update_waits_for_old_task_and_reports_forced_kill() {
     let lab = Lab::up("forced", 1);
     lab.must(

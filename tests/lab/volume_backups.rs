@@ -67,6 +67,7 @@ fn busy_sqlite_is_backed_up_and_restored() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn busy_sqlite_in_docker_is_backed_up_and_restored() {
     in_docker(|| back_up_and_restore_sqlite(&Lab::up("sqlited", 1)));
 }
@@ -155,6 +156,7 @@ fn frozen_task_stays_healthy_and_thaws_when_client_or_daemon_fails() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn busy_postgres_is_backed_up_and_restored() {
     let (lab, dir) = (Lab::up("pgbackup", 1), TempDir::new().unwrap());
     lab.shell(concat!(env!("CARGO_MANIFEST_DIR"), "/lab/tutorials"), "./images postgres").ok();

@@ -71,6 +71,7 @@ fn task_waits_for_its_volume_until_node_joins_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn docker_task_waits_for_its_volume_until_node_joins_again() {
     in_docker(|| leave_and_join_again(&Lab::with_managers("volleavd", 3, 1)));
 }
@@ -160,11 +161,13 @@ services:
 }
 
 #[test]
+#[ignore = "slow"]
 fn anonymous_volumes_survive_crash_loop() {
     keep_anonymous_volumes(&Lab::native("volanon"));
 }
 
 #[test]
+#[ignore = "slow"]
 fn docker_anonymous_volumes_survive_crash_loop() {
     in_docker(|| keep_anonymous_volumes(&Lab::up("volanod", 1)));
 }

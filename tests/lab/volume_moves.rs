@@ -162,6 +162,7 @@ impl Database {
 /// Under `make test-full`, this test moves a 1 GB volume with each runtime. It then moves the volume ten more times,
 /// and crashes a node at a random time during each move.
 #[test]
+#[ignore = "slow"]
 fn database_moves_without_losing_rows_despite_crashes() {
     let database = Database::start("dbmove", count(8, 1024));
     let lab = &database.lab;

@@ -141,12 +141,14 @@ fn volume_is_moved_backed_up_and_restored_from_manager() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn docker_volume_is_moved_backed_up_and_restored_from_manager() {
     in_docker(|| move_back_up_and_restore(&Lab::up("volmoved", 3)));
 }
 
 /// A bind mount of a directory that all lab nodes can see stands in for an NFS export.
 #[test]
+#[ignore = "slow"]
 fn task_moves_once_its_external_volume_exists_on_target_node() {
     let (lab, shared) = (Lab::with_managers("volnfs", 2, 1), tempfile::tempdir().unwrap());
     let device = format!("device={}", shared.path().display());

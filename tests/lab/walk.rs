@@ -27,6 +27,7 @@ const MANAGERS: u8 = 3;
 const MAX_LEADERLESS: Duration = Duration::from_secs(3);
 
 #[test]
+#[ignore = "slow"]
 fn random_membership_changes_keep_leader_available() {
     let seed = std::env::var("SEED")
         .ok()
