@@ -51,7 +51,7 @@ docker_runtime() {
     export MESH_RUNTIME=docker
     local features others
     features=$(sed -n '/^\[profile.features\]/,/^$/s/.*test(=\(.*\))$/\1/p' .config/nextest.toml)
-    others='compat::docker_py discovery:: explain:: images:: secrets:: service_options:: volume_backups:: volumes::'
+    others='compat::docker_py discovery:: explain:: images:: secrets:: service_options:: volume'
     run_tests clients "$(lab_filter $features $others)" --run-ignored all
 }
 
@@ -66,7 +66,7 @@ upgrade() {
 upgrade_from_release() {
     local commit
     commit=$(tests/upgrade/previous-release)
-    [ -n "$commit" ] || { echo 'There is no older supported release to upgrade from.'; exit "$SKIPPED"; }
+    [ -n "$commit" ] || skip 'there is no older supported release'
     upgrade upgrade::upgrade_from_last release "$commit"
 }
 

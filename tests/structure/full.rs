@@ -77,7 +77,7 @@ fn results_count_only_for_unchanged_tree() {
 #[test]
 fn skipped_and_unknown_parts_are_not_reported_as_passed() {
     let repository = Repository::new();
-    repository.write("target/b", "exit $SKIPPED");
+    repository.write("target/b", "skip reason");
     assert_eq!(repository.run(&["b"]), "b: skipped: 0");
     assert_eq!(repository.run(&["a", "typo"]), ": : 64");
 }
