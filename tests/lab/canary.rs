@@ -120,8 +120,7 @@ fn failing_canary_behind_keep_alive_connections_leaves_the_traffic() {
         (lab.cluster("/services/web")["UpdateStatus"]["State"] == "rollback_completed").then_some(())
     });
     println!("requests failed for {exposure:?}; {}", analysis(&lab));
-    // The limit is doubled, because this test runs beside other labs.
-    assert!(exposure <= 2 * MAX_EXPOSURE);
+    assert!(exposure <= MAX_EXPOSURE);
     assert!(pool.iter_mut().all(|stream| succeeds(stream).unwrap()));
 }
 

@@ -17,7 +17,7 @@ use crate::harness::{Lab, RunningTask, TIMEOUT, node_name};
 use crate::ingress::on;
 use crate::keep_alive::live;
 use crate::stack::{DEPLOY, PORT, RECIPES, Shop};
-use crate::traffic::{assert_no_failures, get, paced, post, whoami};
+use crate::traffic::{assert_no_failures, get, paced, post, whoami_without_stall};
 use crate::wire::{Packet, TUNNEL_PORT, VXLAN_PORT, capture};
 
 const MARKER: &str = "/readable-marker";
@@ -86,7 +86,7 @@ impl Pair {
         let stop = &AtomicBool::new(false);
         let request = |to| {
             let begun = Instant::now();
-            whoami(to).map(|_| begun.elapsed()).map_err(|error| format!("{to}: {error}"))
+            whoami_without_stall(to).map(|_| begun.elapsed()).map_err(|error| format!("{to}: {error}"))
         };
         thread::scope(|scope| {
             let guard = StopOnDrop(stop);

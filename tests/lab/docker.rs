@@ -1,5 +1,5 @@
-//! Tests the Docker runtime, in which tasks are containers of a Docker Engine. `make test-full` also runs the other lab
-//! tests on this runtime, except those that need the native runtime.
+//! Tests the Docker runtime, in which tasks are containers of a Docker Engine. The part `on-docker` of `make test-full`
+//! also runs the main test of every feature on this runtime.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::Path;

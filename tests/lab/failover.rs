@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::dns_client::addresses;
 use crate::harness::{Lab, count, node_name, number};
 use crate::ingress::on;
-use crate::traffic::{Load, TargetList, assert_no_failures, load, load_target_list};
+use crate::traffic::{Load, TargetList, assert_no_failures, load_without_stalls};
 use crate::writers::{Count, Timeline, count_up, counter_value, create};
 
 /// Maximum time from a leader failure to the next acknowledged write.
@@ -114,12 +114,12 @@ impl Trial {
             let counters: Vec<_> =
                 (0..8).map(|id| scope.spawn(move || count_up(id, 15, sockets, "counter", stop))).collect();
             let mut loads: Vec<_> = (0..2)
-                .map(|_| scope.spawn(move || lab.client(|| load_target_list(&self.target_list, 50, stop))))
+                .map(|_| scope.spawn(move || lab.client(|| load_without_stalls(&self.target_list, 50, stop))))
                 .collect();
             loads.extend(probes.iter().map(|probe| {
                 scope.spawn(move || {
                     lab.inside_task(probe.node, &probe.id, || {
-                        load(&[SocketAddrV4::new(vip("web"), 80)], 50, stop)
+                        load_without_stalls(&TargetList::new([SocketAddrV4::new(vip("web"), 80)]), 50, stop)
                     })
                 })
             }));

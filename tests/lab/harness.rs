@@ -344,6 +344,8 @@ impl Lab {
         self.wait("slow nodes to apply the command's changes", || {
             match call(&self.socket(manager), "GET", "/mesh/v1/convergence?timeout=10s", None, TIMEOUT) {
                 Outcome::Response { body, .. } if body["Converged"] == false => None,
+                Outcome::Unknown(_) => None,
+                // A script may have used another manager, so this node may be a worker or have no meshd.
                 _ => Some(()),
             }
         });

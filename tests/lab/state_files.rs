@@ -418,6 +418,7 @@ fn worker_and_manager_recover_from_each_damaged_state_file() {
 #[test]
 #[ignore = "slow"]
 fn single_manager_on_docker_recovers_from_each_damaged_state_file() {
+    // Each round damages the files in another way, so the rounds are not repetitions.
     for round in 0..count(1, 3) {
         in_docker(|| {
             let lab = Lab::up("files1", 1);

@@ -122,7 +122,13 @@ pub struct Load {
 
 /// Sends `rate` requests per second to `targets` in round-robin order until `stop` is set.
 pub fn load(targets: &[SocketAddrV4], rate: u32, stop: &AtomicBool) -> Load {
-    load_target_list(&TargetList::new(targets.iter().copied()), rate, stop)
+    paced(rate, stop, |turn| timed(whoami, targets[turn % targets.len()]))
+}
+
+/// Sends one request with `send`, and returns its latency.
+fn timed(send: fn(SocketAddrV4) -> io::Result<WhoamiReply>, to: SocketAddrV4) -> Result<Duration, String> {
+    let started = Instant::now();
+    send(to).map(|_| started.elapsed()).map_err(|error| format!("{to}: {error}"))
 }
 
 /// A list of target addresses that can change during a load test. Removing a target waits for the requests in flight.
@@ -146,14 +152,13 @@ impl TargetList {
     /// round-robin order. The target list stays locked for reading until the request has finished.
     fn request_next(&self, turn: usize) -> Result<Duration, String> {
         let target_list = self.0.read().unwrap();
-        let to = target_list[turn % target_list.len()];
-        let started = Instant::now();
-        whoami(to).map(|_| started.elapsed()).map_err(|error| format!("{to}: {error}"))
+        timed(whoami_without_stall, target_list[turn % target_list.len()])
     }
 }
 
 /// Sends `rate` requests per second to a changing list of targets, in round-robin order, until `stop` is set.
-pub fn load_target_list(target_list: &TargetList, rate: u32, stop: &AtomicBool) -> Load {
+/// A response that stalls for [`STALL_LIMIT`] counts as a failure.
+pub fn load_without_stalls(target_list: &TargetList, rate: u32, stop: &AtomicBool) -> Load {
     paced(rate, stop, |turn| target_list.request_next(turn))
 }
 

@@ -18,7 +18,9 @@ use crate::failover::StopOnDrop;
 use crate::harness::{Lab, count, node_name};
 use crate::ingress::{on, task_ids};
 use crate::keep_alive::{KeepAliveResults, live, succeeds};
-use crate::traffic::{Load, assert_no_failures, load, responders, whoami};
+use crate::traffic::{
+    Load, TargetList, assert_no_failures, load_without_stalls, responders, whoami_without_stall,
+};
 
 const NODES: u8 = 3;
 const REPLICAS: usize = 6;
@@ -122,7 +124,7 @@ impl Trial {
                 // traffic also advances the load balancer's round-robin counter, so each request goes to an effectively
                 // random task.
                 responders(60.max(15 * tasks.len()), || {
-                    let answer = whoami(to)?;
+                    let answer = whoami_without_stall(to)?;
                     assert_eq!(answer["version"], version, "through {to}: {answer:?}");
                     Ok(answer)
                 })
@@ -205,7 +207,13 @@ fn task_replacement_drops_no_requests_or_connections() {
         let stopped = StopOnDrop(&stop);
         let (stop, ports, retired) = (&stop, &ports, &retired);
         let lab = &trial.lab;
-        let short = |_| scope.spawn(move || lab.client(|| load(ports, RATE / CLIENTS, stop)));
+        let short = |_| {
+            scope.spawn(move || {
+                lab.client(|| {
+                    load_without_stalls(&TargetList::new(ports.iter().copied()), RATE / CLIENTS, stop)
+                })
+            })
+        };
         let loads: Vec<_> = (0..CLIENTS).map(short).collect();
         let long = |to: SocketAddrV4| scope.spawn(move || lab.client(|| live(to, EVERY, stop)));
         let longs: Vec<_> = ports.iter().cycle().take(KEEP_ALIVE_CLIENTS).map(|to| long(*to)).collect();

@@ -23,7 +23,7 @@ use crate::failover::{StopOnDrop, leader, managers_ready, vip};
 use crate::harness::{CmdOutput, Lab, RunningTask, TIMEOUT, bin, node_name};
 use crate::ingress::on;
 use crate::keep_alive::live;
-use crate::traffic::{assert_no_failures, paced, whoami};
+use crate::traffic::{assert_no_failures, paced, whoami_without_stall};
 
 const NODES: [u8; 5] = [1, 2, 3, 4, 5];
 const MANAGERS: u8 = 3;
@@ -89,7 +89,7 @@ impl Cluster {
             let request = |to: SocketAddrV4| {
                 let begun = Instant::now();
                 self.requests.fetch_add(1, Ordering::Relaxed);
-                whoami(to).map(|_| begun.elapsed()).map_err(|error| format!("{to}: {error}"))
+                whoami_without_stall(to).map(|_| begun.elapsed()).map_err(|error| format!("{to}: {error}"))
             };
             let loads: Vec<_> = routes
                 .iter()

@@ -159,7 +159,7 @@ impl Database {
     }
 }
 
-/// Under `make test-full`, this test moves a 1 GB volume with each runtime. It then moves the volume ten more times,
+/// Under `make test-full`, this test moves a 1 GB volume. It then moves the volume ten more times,
 /// and crashes a node at a random time during each move.
 #[test]
 #[ignore = "slow"]
