@@ -32,7 +32,7 @@ unpack() (
     cd "$1"
     log=$(apt-get download -q "${@:2}" 2>&1) || die "could not download ${*:2}: $log"
     for package in *.deb; do
-        dpkg-deb --fsys-tarfile "$package" | tar -x --no-same-owner
+        dpkg-deb --fsys-tarfile "$package" | tar -x --no-same-owner --no-same-permissions
         dpkg-deb -f "$package" Depends | sed 's/, /\n/g'
     done
     rm ./*.deb
