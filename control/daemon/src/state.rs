@@ -26,9 +26,11 @@ const FORMAT_VERSION: u32 = 2;
 
 /// The reason and the advice for refusing a membership that is older than [`FIRST_VERSION`].
 const OBSOLETE: &str = "it was written by release 0.3.0 or earlier, which cannot be upgraded. Nothing was changed, and \
-     running tasks keep running. To get the data out, install that release again and save each volume with `meshctl \
-     volume backup NAME FILE`. Then stop meshd and run `meshd reset`, which deletes this node's state and volumes. \
-     Create a cluster with the new release, and load the volumes with `meshctl volume restore`";
+     running tasks keep running. To get the data out, install that release again and scale the services to 0. On a \
+     manager, save the volumes of all nodes with `meshctl volume backup NAME FILE`, and make sure that you have your \
+     images, secrets and configs. Only then stop meshd and run `meshd reset` on each node, which deletes all of them. \
+     Create a cluster with the new release, and load the volumes with `meshctl volume restore`. See \"Unsupported \
+     releases\" in docs/operations/upgrade.md";
 
 /// A node's persisted cluster membership. Add new fields with `#[serde(default)]`, so that existing files still load.
 /// An older meshd ignores unknown fields.
