@@ -12,7 +12,7 @@
 //! 4. Creating, replacing and removing tasks: [`slot_operations`], [`restart`].
 //! 5. Reconciling one slot: [`slot_reconciler`].
 //! 6. Whole services: [`replicated`], [`global`], [`job`], rolling updates ([`update`]) and [`rebalance`].
-//! 7. The runs of scheduled jobs: [`timetable`], [`scheduled`].
+//! 7. The runs of scheduled jobs: [`timetable`], [`cron`].
 
 pub(crate) mod canary;
 pub(crate) mod cron;
