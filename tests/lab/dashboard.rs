@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use crate::browser::Browser;
 use crate::failover::StopOnDrop;
-use crate::harness::{Lab, bin};
+use crate::harness::{Lab, bin, build_dir};
 use crate::ingress::on;
 use crate::run::import_busybox;
 use crate::stack::{RECIPES, Shop};
@@ -97,7 +97,7 @@ impl<'a> Viewer<'a> {
     /// `<name>-<width>.png`, and asserts that `FIND_DEFECTS` finds nothing and that the browser console is empty.
     #[track_caller]
     fn check(&self, name: &str, page: &str, texts: &[&str]) {
-        let dir = bin().ancestors().nth(2).unwrap().join("screenshots");
+        let dir = build_dir().ancestors().nth(2).unwrap().join("screenshots");
         std::fs::create_dir_all(&dir).unwrap();
         for (size, scheme) in [((390, 844), "dark"), ((1280, 800), "light")] {
             self.browser.emulate(size, scheme);
