@@ -223,7 +223,24 @@ impl Lab {
         if let Ok(mode) = std::env::var("MESH_INGRESS_REPLY") {
             lab.must(&format!("swarm update --ingress-reply {mode}"));
         }
+        if options.contains(&"--encryption=on")
+            || std::env::var("MESH_LAB_ENCRYPTION").is_ok_and(|it| it == "on")
+        {
+            lab.wait_for_tunnels();
+        }
         lab
+    }
+
+    /// Waits until all nodes have completed their handshakes. Until then, a node avoids the tasks of a new peer.
+    fn wait_for_tunnels(&self) {
+        let nodes = self.running_nodes();
+        for node in &nodes {
+            self.wait(&format!("the encrypted tunnels of n{node}"), || {
+                let paths = self.api(*node, "/mesh/v1/paths");
+                let working = paths.as_array()?.iter().filter(|path| path["Encrypted"] == true);
+                (working.count() == nodes.len() - 1).then_some(())
+            });
+        }
     }
 
     /// Reserves a unique name without starting a lab. If the test starts a lab with that name, dropping the returned
