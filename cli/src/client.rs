@@ -1,11 +1,10 @@
 //! A typed client for the daemon's API, with one method per endpoint.
 
-use hyper::Method;
 use mesh_api::engine::CreateResponse;
 use mesh_api::engine::container::{ContainerSummary, ExecCreate, ExecCreated, ExecInspect};
 use mesh_api::engine::content::{Content, ContentSpec};
 use mesh_api::engine::filter::Filters;
-use mesh_api::engine::image::{ImageRemoval, ImageSummary, ImagesPruned, Progress};
+use mesh_api::engine::image::{ImageRemoval, ImageSummary, ImagesPruned};
 use mesh_api::engine::network::{Network, NetworkCreate, NetworkCreated, NetworksPruned};
 use mesh_api::engine::node::{Node, NodeSpec};
 use mesh_api::engine::service::{JobStatus, Service, ServiceSpec};
@@ -414,7 +413,8 @@ impl Client {
 
     /// Uploads an image archive (`POST /images/load`). Returns text with one line per loaded image.
     pub async fn load_images(&self, archive: Source) -> Result<String, CliError> {
-        self.http.upload::<Progress>(Method::POST, "/images/load", archive).await.map(|loaded| loaded.stream)
+        let steps = self.http.upload_image("/images/load?quiet=1", archive).await?;
+        Ok(steps.into_iter().map(|step| step.stream).collect())
     }
 
     /// Creates an image from a root filesystem archive (`POST /images/create`) and returns its ID.
@@ -429,7 +429,7 @@ impl Client {
         let changes: String = changes.collect();
         let (name, message) = (percent_encode(name), percent_encode(message));
         let path = format!("/images/create?fromSrc=-&repo={name}&message={message}{changes}");
-        self.http.upload::<Progress>(Method::POST, &path, root).await.map(|imported| imported.status)
+        Ok(self.http.upload_image(&path, root).await?.pop().unwrap_or_default().status)
     }
 
     /// Downloads images as a tar archive (`GET /images/get`), passing each chunk to `write`.

@@ -15,6 +15,7 @@ use hyper_util::rt::TokioIo;
 use mesh_api::decode::{decode, decode_value};
 use mesh_api::engine::ErrorResponse;
 use mesh_api::engine::frames::{Decoder, FrameKind};
+use mesh_api::engine::image::Progress;
 use mesh_login::Login;
 use serde::de::DeserializeOwned;
 
@@ -159,6 +160,21 @@ impl HttpClient {
         path: &str,
         archive: Source,
     ) -> Result<T, CliError> {
+        self.decode_or_empty(&self.send_archive(method, path, archive).await?)
+    }
+
+    /// Posts an archive of images or of a root file system, and returns the progress messages of the response. Fails if
+    /// a message reports an error, which a Docker Engine does with the status 200.
+    pub async fn upload_image(&self, path: &str, archive: Source) -> Result<Vec<Progress>, CliError> {
+        let body = self.send_archive(Method::POST, path, archive).await?;
+        let check = |line| match self.decode::<Progress>(line)? {
+            step if step.error.is_empty() => Ok(step),
+            step => Err(CliError::Daemon { status: 500, message: step.error }),
+        };
+        body.trim_ascii().split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).map(check).collect()
+    }
+
+    async fn send_archive(&self, method: Method, path: &str, archive: Source) -> Result<Bytes, CliError> {
         let (body, mut failure) = archive.into_body();
         let response = self.request_with(method, path, body, &[("content-type", "application/x-tar")]).await;
         // If reading the archive failed, report that error instead of the request error that it caused.
@@ -166,7 +182,7 @@ impl HttpClient {
             return Err(error);
         }
         let response = self.check_status(response?).await?;
-        self.decode_or_empty(&self.collect(response).await?)
+        self.collect(response).await
     }
 
     /// Sends a GET request and passes each chunk of the response body to `write` as it arrives.

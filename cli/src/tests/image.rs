@@ -37,7 +37,7 @@ async fn image_load_import_and_save_transfer_archives_intact() {
     assert_eq!(
         daemon.changes(),
         [
-            "POST /images/load an archive",
+            "POST /images/load?quiet=1 an archive",
             "POST /images/create?fromSrc=-&repo=app%3A1&message=&changes=USER%20www&changes=CMD%20%5B%22%2Fa%22%5D an archive",
         ]
     );
@@ -46,6 +46,26 @@ async fn image_load_import_and_save_transfer_archives_intact() {
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "no temporary file may remain");
     let unreadable = daemon.meshctl(&["image", "load", "-i", &path("")]).await;
     assert!(unreadable.starts_with("cannot read "), "{unreadable}");
+}
+
+#[tokio::test]
+async fn image_uploads_report_every_message_of_docker_engine() {
+    let archive = tempfile::NamedTempFile::new().unwrap();
+    let path = archive.path().to_str().unwrap();
+    let two_images = "{\"stream\":\"Loaded image: a:1\\n\"}\r\n{\"stream\":\"Loaded image: b:1\\n\"}\r\n";
+    let daemon = FakeDaemon::new(&[("POST /images/load", 200, two_images)]);
+    assert_eq!(
+        daemon.meshctl(&["image", "load", "-i", path]).await,
+        "Loaded image: a:1\nLoaded image: b:1\n"
+    );
+
+    let failure = r#"{"error":"no space left"}"#;
+    let daemon =
+        FakeDaemon::new(&[("POST /images/load", 200, failure), ("POST /images/create", 200, failure)]);
+    for command in [["image", "load", "-i", path], ["image", "import", path, "a:1"]] {
+        let output = daemon.meshctl(&command).await;
+        assert!(output.contains("Error response from daemon: no space left"), "{output}");
+    }
 }
 
 #[tokio::test]

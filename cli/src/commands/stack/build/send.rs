@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use hyper::Method;
 use mesh_api::engine::filter::Filters;
-use mesh_api::engine::image::{ImageInspect, ImagesPruned, Progress};
+use mesh_api::engine::image::{ImageInspect, ImagesPruned};
 use mesh_api::percent_encode;
 
 use super::BuiltImage;
@@ -93,9 +92,7 @@ async fn send(
     output.line(&format!("Sending image {name}: {} of {total} ({size})", layers.len()))?;
     let write = move |to| archive.write(&layers, GzEncoder::new(to, Compression::fast()))?.finish().map(drop);
     let source = Source::generated(name, write)?.with_progress(ByteCounter::new("Sent"));
-    let Progress { error, .. } = client.http().upload(Method::POST, "/images/load?quiet=1", source).await?;
-    // A Docker Engine reports a failed load in the body of a successful response.
-    if error.is_empty() { Ok(()) } else { Err(CliError::Daemon { status: 500, message: error }) }
+    client.load_images(source).await.map(drop)
 }
 
 /// Removes the node's untagged images that match `filters`. The node keeps those that a task or a rollback needs.
