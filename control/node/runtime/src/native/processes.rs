@@ -73,6 +73,11 @@ mod tests {
         assert_eq!(table.rows, [["www", "234", "1", "nginx: worker process"]]);
         assert_eq!(parse("CMD\ninit\n", &BTreeSet::new()), None);
     }
+}
+
+#[cfg(test)]
+mod needs_root {
+    use super::*;
 
     #[tokio::test]
     async fn process_listing_passes_given_options_to_ps_command() {
