@@ -96,7 +96,7 @@ impl HttpClient {
     /// of JSON lines.
     pub async fn post_for_lines(&self, path: &str, login: Option<&Login>) -> Result<JsonLines, CliError> {
         let response = self.send_with_login(path, Bytes::new(), login).await?;
-        Ok(JsonLines { http: self.clone(), body: response.into_body(), buffer: Vec::new() })
+        Ok(self.lines(response))
     }
 
     async fn send_with_login(
@@ -142,7 +142,7 @@ impl HttpClient {
     /// Sends a GET request and returns the response as a stream of JSON lines.
     pub async fn json_lines(&self, path: &str) -> Result<JsonLines, CliError> {
         let response = self.request(Method::GET, path).await?;
-        Ok(JsonLines { http: self.clone(), body: response.into_body(), buffer: Vec::new() })
+        Ok(self.lines(response))
     }
 
     /// Sends a HEAD request and returns the value of `header`, or an empty string if the response lacks it.
@@ -160,29 +160,40 @@ impl HttpClient {
         path: &str,
         archive: Source,
     ) -> Result<T, CliError> {
-        self.decode_or_empty(&self.send_archive(method, path, archive).await?)
+        self.decode_or_empty(&self.collect(self.send_archive(method, path, archive).await?).await?)
     }
 
     /// Posts an archive of images or of a root file system, and returns the progress messages of the response. Fails if
     /// a message reports an error, which a Docker Engine does with the status 200.
     pub async fn upload_image(&self, path: &str, archive: Source) -> Result<Vec<Progress>, CliError> {
-        let body = self.send_archive(Method::POST, path, archive).await?;
-        let check = |line| match self.decode::<Progress>(line)? {
-            step if step.error.is_empty() => Ok(step),
-            step => Err(CliError::Daemon { status: 500, message: step.error }),
-        };
-        body.trim_ascii().split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).map(check).collect()
+        let mut lines = self.lines(self.send_archive(Method::POST, path, archive).await?);
+        let mut steps = Vec::new();
+        while let Some(step) = lines.next::<Progress>().await? {
+            if !step.error.is_empty() {
+                return Err(CliError::Daemon { status: 500, message: step.error });
+            }
+            steps.push(step);
+        }
+        Ok(steps)
     }
 
-    async fn send_archive(&self, method: Method, path: &str, archive: Source) -> Result<Bytes, CliError> {
+    fn lines(&self, response: Response<Incoming>) -> JsonLines {
+        JsonLines { http: self.clone(), body: response.into_body(), buffer: Vec::new() }
+    }
+
+    async fn send_archive(
+        &self,
+        method: Method,
+        path: &str,
+        archive: Source,
+    ) -> Result<Response<Incoming>, CliError> {
         let (body, mut failure) = archive.into_body();
         let response = self.request_with(method, path, body, &[("content-type", "application/x-tar")]).await;
         // If reading the archive failed, report that error instead of the request error that it caused.
         if let Ok(error) = failure.try_recv() {
             return Err(error);
         }
-        let response = self.check_status(response?).await?;
-        self.collect(response).await
+        self.check_status(response?).await
     }
 
     /// Sends a GET request and passes each chunk of the response body to `write` as it arrives.
@@ -367,7 +378,9 @@ impl JsonLines {
             match self.body.frame().await {
                 Some(Ok(frame)) => self.buffer.extend(frame.into_data().unwrap_or_default()),
                 Some(Err(error)) => return Err(self.http.connection_lost(&error)),
-                None => return Ok(None),
+                None if self.buffer.is_empty() => return Ok(None),
+                // The last message may lack its newline.
+                None => self.buffer.push(b'\n'),
             }
         }
     }

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mesh_lab::layout::Machine;
 use nix::sys::signal::{Signal, kill};
@@ -17,7 +17,7 @@ use crate::harness::{Lab, RunningTask, TIMEOUT, node_name};
 use crate::ingress::on;
 use crate::keep_alive::live;
 use crate::stack::{DEPLOY, PORT, RECIPES, Shop};
-use crate::traffic::{assert_no_failures, get, paced, post, whoami_without_stall};
+use crate::traffic::{assert_no_failures, get, paced, post, timed, whoami_without_stall};
 use crate::wire::{Packet, TUNNEL_PORT, VXLAN_PORT, capture};
 
 const MARKER: &str = "/readable-marker";
@@ -84,10 +84,7 @@ impl Pair {
     /// Runs `work` while every hop carries new connections and a long connection. Asserts that none of them fails.
     fn under_load(&self, work: impl FnOnce()) {
         let stop = &AtomicBool::new(false);
-        let request = |to| {
-            let begun = Instant::now();
-            whoami_without_stall(to).map(|_| begun.elapsed()).map_err(|error| format!("{to}: {error}"))
-        };
+        let request = |to| timed(whoami_without_stall, to);
         thread::scope(|scope| {
             let guard = StopOnDrop(stop);
             let loads =

@@ -223,9 +223,7 @@ impl Lab {
         if let Ok(mode) = std::env::var("MESH_INGRESS_REPLY") {
             lab.must(&format!("swarm update --ingress-reply {mode}"));
         }
-        if options.contains(&"--encryption=on")
-            || std::env::var("MESH_LAB_ENCRYPTION").is_ok_and(|it| it == "on")
-        {
+        if lab.api(1, "/info")["Swarm"]["Cluster"]["Encryption"]["Stage"] == "on" {
             lab.wait_for_tunnels();
         }
         lab

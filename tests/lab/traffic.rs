@@ -126,7 +126,10 @@ pub fn load(targets: &[SocketAddrV4], rate: u32, stop: &AtomicBool) -> Load {
 }
 
 /// Sends one request with `send`, and returns its latency.
-fn timed(send: fn(SocketAddrV4) -> io::Result<WhoamiReply>, to: SocketAddrV4) -> Result<Duration, String> {
+pub fn timed(
+    send: fn(SocketAddrV4) -> io::Result<WhoamiReply>,
+    to: SocketAddrV4,
+) -> Result<Duration, String> {
     let started = Instant::now();
     send(to).map(|_| started.elapsed()).map_err(|error| format!("{to}: {error}"))
 }

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, io, thread};
 
 use aya::maps::MapInfo;
@@ -23,7 +23,7 @@ use crate::failover::{StopOnDrop, leader, managers_ready, vip};
 use crate::harness::{CmdOutput, Lab, RunningTask, TIMEOUT, bin, node_name};
 use crate::ingress::on;
 use crate::keep_alive::live;
-use crate::traffic::{assert_no_failures, paced, whoami_without_stall};
+use crate::traffic::{assert_no_failures, paced, timed, whoami_without_stall};
 
 const NODES: [u8; 5] = [1, 2, 3, 4, 5];
 const MANAGERS: u8 = 3;
@@ -87,9 +87,8 @@ impl Cluster {
         let (loads, connections) = thread::scope(|scope| {
             let stop_guard = StopOnDrop(stop);
             let request = |to: SocketAddrV4| {
-                let begun = Instant::now();
                 self.requests.fetch_add(1, Ordering::Relaxed);
-                whoami_without_stall(to).map(|_| begun.elapsed()).map_err(|error| format!("{to}: {error}"))
+                timed(whoami_without_stall, to)
             };
             let loads: Vec<_> = routes
                 .iter()

@@ -126,37 +126,48 @@ impl EngineInfo {
         self.gateway.iter_mut().for_each(GatewayStatus::sanitize);
     }
 
-    /// Returns the facts as engine labels, for display and for placement constraints. Empty fields are omitted.
+    /// Returns the facts as engine labels, for display. Empty fields are omitted.
     pub fn labels(&self) -> Labels {
-        let (gateway, problems) = match &self.gateway {
-            None => ("", None),
-            Some(GatewayStatus::Failed(reason)) => (reason.as_str(), None),
-            Some(GatewayStatus::Serving { problems }) => ("serving", Some(problems)),
+        let facts = LABELS.iter().map(|(key, render)| ((*key).to_owned(), render(self)));
+        let problems = match &self.gateway {
+            Some(GatewayStatus::Serving { problems }) => Some(problems),
+            _ => None,
         };
-        let labels = [
-            ("runtime", join(&self.runtime)),
-            ("xdp", join(&self.xdp)),
-            ("overlay-keys", join(&self.public_keys)),
-            ("published-on", join(&self.published_on)),
-            ("not-published-on", join(&self.excluded_interfaces)),
-            ("encryption-stage", join(self.encryption_stage.map(Stage::name))),
-            ("unreachable-peers", join(&self.unreachable_peers)),
-            ("tunnel-addresses", join(&self.candidates)),
-            ("gateway", gateway.to_owned()),
-            ("request-proxy", join(self.request_proxy.map(|is_up| if is_up { "serving" } else { "failed" }))),
-            ("log-drivers", join(&self.support.log_drivers)),
-            ("volume-drivers", join(&self.support.volume_drivers)),
-            ("unsupported-options", join(self.support.unsupported.iter().map(|feature| feature.name()))),
-        ];
         let problems = problems.into_iter().flatten();
-        labels
-            .into_iter()
+        facts
             .filter(|(_, text)| !text.is_empty())
-            .map(|(key, text)| (key.to_owned(), text))
             .chain(problems.map(|(entry, reason)| (format!("gateway-problem.{entry}"), reason.clone())))
             .collect()
     }
+
+    /// Returns the value of one fact for a placement constraint, or an empty string for an unknown key.
+    pub fn label(&self, key: &str) -> String {
+        LABELS.iter().find(|(name, _)| *name == key).map(|(_, render)| render(self)).unwrap_or_default()
+    }
 }
+
+type Render = fn(&EngineInfo) -> String;
+
+/// The key of each engine label, and the function that formats its value.
+const LABELS: &[(&str, Render)] = &[
+    ("runtime", |info| join(&info.runtime)),
+    ("xdp", |info| join(&info.xdp)),
+    ("overlay-keys", |info| join(&info.public_keys)),
+    ("published-on", |info| join(&info.published_on)),
+    ("not-published-on", |info| join(&info.excluded_interfaces)),
+    ("encryption-stage", |info| join(info.encryption_stage.map(Stage::name))),
+    ("unreachable-peers", |info| join(&info.unreachable_peers)),
+    ("tunnel-addresses", |info| join(&info.candidates)),
+    ("gateway", |info| match &info.gateway {
+        None => String::new(),
+        Some(GatewayStatus::Failed(reason)) => reason.clone(),
+        Some(GatewayStatus::Serving { .. }) => "serving".to_owned(),
+    }),
+    ("request-proxy", |info| join(info.request_proxy.map(|is_up| if is_up { "serving" } else { "failed" }))),
+    ("log-drivers", |info| join(&info.support.log_drivers)),
+    ("volume-drivers", |info| join(&info.support.volume_drivers)),
+    ("unsupported-options", |info| join(info.support.unsupported.iter().map(|feature| feature.name()))),
+];
 
 fn truncate<T>(list: &mut Vec<T>, length: usize) {
     list.truncate(length);

@@ -148,7 +148,7 @@ impl ConstraintKey {
             Self::PlatformOs => node.description.os.as_str().into(),
             Self::PlatformArch => node.description.arch.as_str().into(),
             Self::NodeLabel(key) => text(node.spec.labels.get(key)),
-            Self::EngineLabel(key) => node.description.engine.labels().remove(key).unwrap_or_default().into(),
+            Self::EngineLabel(key) => node.description.engine.label(key).into(),
         }
     }
 }
