@@ -169,7 +169,7 @@ pub struct LocalNode {
     pub uplinks: Vec<String>,
     /// How a reply from a published port is routed back to the client.
     pub ingress_reply: IngressReply,
-    /// Whether egress from tasks to the cloud metadata address is rejected.
+    /// Whether egress from tasks to cloud metadata addresses is rejected.
     #[serde(default)]
     pub block_metadata: bool,
     /// The number that the managers have assigned to a node that only the encrypted tunnel can reach. If
@@ -302,8 +302,11 @@ pub const DNS_SERVER: Ipv4Addr = Ipv4Addr::new(169, 254, 53, 53);
 
 /// Source address of a task's connections to its own node, including the node's published ports.
 pub const TASK_CLIENT: Ipv4Addr = Ipv4Addr::from_bits(mesh_abi::addressing::TASK_CLIENT.get());
-/// Address of the metadata service of most clouds, which [`LocalNode::block_metadata`] blocks.
-pub const CLOUD_METADATA: Ipv4Addr = Ipv4Addr::from_bits(mesh_abi::addressing::CLOUD_METADATA.get());
+
+/// Returns whether [`LocalNode::block_metadata`] blocks this destination.
+pub fn is_cloud_metadata(address: Ipv4Addr, port: u16) -> bool {
+    mesh_abi::addressing::is_cloud_metadata(address.into(), port)
+}
 
 /// Transport protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -1,9 +1,9 @@
 //! Binds each published port so that no host process can listen on it. Otherwise, connections from the node itself to a
-//! published port would reach that process instead of the service.
+//! published port would reach that process instead of the service. So would all clients that try IPv6 first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use mesh_abi::addressing::HELD_PORT_MARK;
 use socket2::{Domain, Socket, Type};
@@ -13,50 +13,93 @@ use crate::netns::{Netns, NetnsError};
 
 type PortKey = (u16, Protocol);
 
-/// Placeholder sockets that are bound to the published ports and receive no traffic.
+/// The IP versions that a socket covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Versions {
+    Both,
+    V4,
+    V6,
+}
+
+/// The sockets that reserve one port.
+struct Reservation {
+    sockets: Vec<Socket>,
+    /// The versions that are not reserved yet, usually because a host process is using the port.
+    missing: Option<Versions>,
+}
+
+impl Reservation {
+    /// Binds the missing versions. If a host process has one version, binds the other and fails.
+    fn complete(&mut self, key: PortKey) -> io::Result<()> {
+        let Some(missing) = self.missing else { return Ok(()) };
+        let mut bind = |versions, rest| {
+            self.sockets.push(hold(key, versions)?);
+            self.missing = rest;
+            Ok(())
+        };
+        let whole = bind(missing, None);
+        if whole.is_err() && missing == Versions::Both {
+            bind(Versions::V4, Some(Versions::V6)).or_else(|_| bind(Versions::V6, Some(Versions::V4)))?;
+        }
+        whole
+    }
+}
+
+/// Placeholder sockets that are bound to the published ports.
 pub struct HeldPorts {
     netns: Netns,
-    /// Socket for each port, or `None` if the port could not be bound, usually because a host process is using it.
-    held: BTreeMap<PortKey, Option<Socket>>,
+    /// The versions that the kernel supports.
+    supported: Versions,
+    held: BTreeMap<PortKey, Reservation>,
 }
 
 impl HeldPorts {
     pub fn new(netns: &Netns) -> Self {
-        Self { netns: netns.clone(), held: BTreeMap::new() }
+        let supported = Socket::new(Domain::IPV6, Type::DGRAM, None).map_or(Versions::V4, |_| Versions::Both);
+        Self { netns: netns.clone(), supported, held: BTreeMap::new() }
     }
 
     /// Binds the `published` ports and releases all others. A port that a host process already uses is skipped with a
     /// warning and retried on the next call.
     pub fn set(&mut self, published: &[PublishedPort]) -> Result<(), NetnsError> {
-        let wanted: BTreeSet<PortKey> =
+        let mut wanted: BTreeSet<PortKey> =
             published.iter().map(|port| (port.published.get(), port.protocol)).collect();
         self.held.retain(|key, _| wanted.contains(key));
-        let free: Vec<PortKey> =
-            wanted.into_iter().filter(|key| !matches!(self.held.get(key), Some(Some(_)))).collect();
-        if free.is_empty() {
+        wanted.retain(|key| self.held.get(key).is_none_or(|it| it.missing.is_some()));
+        if wanted.is_empty() {
             return Ok(());
         }
-        let taken = self.netns.run(|| free.into_iter().map(|key| (key, hold(key))).collect::<Vec<_>>())?;
-        for ((port, protocol), socket) in taken {
-            let socket = socket.map_err(|error| {
-                if !self.held.contains_key(&(port, protocol)) {
+        self.netns.run(|| {
+            for key @ (port, protocol) in wanted {
+                let is_new = !self.held.contains_key(&key);
+                let empty = Reservation { sockets: Vec::new(), missing: Some(self.supported) };
+                if let Err(error) = self.held.entry(key).or_insert(empty).complete(key)
+                    && is_new
+                {
                     tracing::warn!(port, ?protocol, %error, "cannot reserve published port; a host process may be using it");
                 }
-            });
-            self.held.insert((port, protocol), socket.ok());
-        }
-        Ok(())
+            }
+        })
     }
 }
 
-fn hold((port, protocol): PortKey) -> io::Result<Socket> {
+fn hold((port, protocol): PortKey, versions: Versions) -> io::Result<Socket> {
     let kind = match protocol {
         Protocol::Tcp => Type::STREAM,
         Protocol::Udp => Type::DGRAM,
     };
-    let socket = Socket::new(Domain::IPV4, kind, None)?;
+    let address: SocketAddr = match versions {
+        Versions::V4 => (Ipv4Addr::UNSPECIFIED, port).into(),
+        Versions::Both | Versions::V6 => (Ipv6Addr::UNSPECIFIED, port).into(),
+    };
+    let socket = Socket::new(Domain::for_address(address), kind, None)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(versions == Versions::V6)?;
+    }
+    // IPv6 datagrams reach the socket and are never read, so use the smallest buffer.
+    socket.set_recv_buffer_size(0)?;
     socket.set_mark(HELD_PORT_MARK)?;
-    socket.bind(&SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, port).into())?;
+    socket.bind(&address.into())?;
     Ok(socket)
 }
 
@@ -94,10 +137,18 @@ mod needs_root {
         };
         assert!(refused("0.0.0.0:80") && refused("0.0.0.0:81") && !refused("0.0.0.0:82"));
         assert!(netns.run(|| UdpSocket::bind("0.0.0.0:53")).unwrap().is_err());
+        let refused_on_ipv6 = |port: u16, kind| {
+            let socket = netns.run(|| Socket::new(Domain::IPV6, kind, None)).unwrap().unwrap();
+            socket.set_only_v6(true).unwrap();
+            socket.set_reuse_address(true).unwrap();
+            socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)).into()).is_err()
+        };
+        assert_eq!([80, 81, 82].map(|port| refused_on_ipv6(port, Type::STREAM)), [true, true, false]);
+        assert!(refused_on_ipv6(53, Type::DGRAM));
         drop(first);
         held.set(&published).unwrap();
         assert!(refused("0.0.0.0:81"), "the port should be reserved once it becomes free");
         held.set(&[]).unwrap();
-        assert!(!refused("0.0.0.0:80"));
+        assert!(!refused("0.0.0.0:80") && !refused_on_ipv6(80, Type::STREAM));
     }
 }

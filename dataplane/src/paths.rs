@@ -4,13 +4,13 @@
 //!
 //! - A tunnel's MTU is lowered to the path MTU.
 //! - TX checksum offload is disabled on a NIC that corrupts checksums.
-//! - XDP is disabled on a NIC that does not transmit `XDP_TX` frames.
+//! - XDP starts to forward on a NIC that transmits `XDP_TX` frames, and is disabled on any other NIC.
 
 mod check;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,6 @@ use tokio::sync::{Mutex, watch};
 use self::check::Checker;
 pub use self::check::{PathFault, PathStatus};
 use crate::bpf::sys;
-use crate::bpf::xdp::XdpMode;
 use crate::desired::{DesiredState, Encryption, VXLAN_OVERHEAD};
 use crate::mtu::overlay_mtu;
 use crate::netns::Netns;
@@ -56,8 +55,6 @@ pub struct Paths {
     /// Whether meshd has already tried to disable checksum offload. It tries only once, because some NICs reset their
     /// link when the setting changes.
     offload_tested: AtomicBool,
-    /// Index of the interface on which the XDP self-test last completed, or 0.
-    xdp_tested: AtomicU32,
 }
 
 impl Paths {
@@ -80,7 +77,6 @@ impl Paths {
             applied,
             statuses: watch::Sender::new(known),
             offload_tested: false.into(),
-            xdp_tested: 0.into(),
         }
     }
 
@@ -187,24 +183,22 @@ impl Paths {
     /// Tests whether the NIC can transmit frames with `XDP_TX`, by sending test frames to peer nodes. Disables XDP if
     /// no peer receives a test frame. Does nothing if an earlier call completed the test on the interface `ifindex`.
     async fn try_xdp(&self, checker: Checker<'_>, ifindex: u32, found: &PathStatuses) -> Option<()> {
-        let mode = self.reconciler.upgrade()?.lock().await.xdp_status.borrow().as_ref()?.mode;
+        let awaits_test = self.reconciler.upgrade()?.lock().await.xdp_status.borrow().as_ref()?.awaits_test();
         let peers: Vec<_> =
             found.iter().filter(|(_, status)| status.faults.is_empty()).map(|(peer, _)| *peer).collect();
-        if mode == XdpMode::Off || peers.is_empty() || self.xdp_tested.load(Ordering::Relaxed) == ifindex {
+        if !awaits_test || peers.is_empty() {
             return None;
         }
         let mut sends = false;
         for peer in peers.into_iter().cycle().take(XDP_TRIES) {
             sends = sends || checker.xdp_sends(peer).await.ok()??;
         }
+        let mut reconciler = self.reconciler.upgrade()?.lock_owned().await;
         if !sends {
-            self.reconciler
-                .upgrade()?
-                .lock()
-                .await
-                .disable_xdp("the self-test failed: packets sent by XDP do not arrive");
+            reconciler.disable_xdp("the self-test failed: packets sent by XDP do not arrive");
+        } else if let Err(error) = reconciler.enable_xdp(ifindex).await {
+            tracing::warn!(%error, "cannot update the dataplane after the XDP self-test");
         }
-        self.xdp_tested.store(ifindex, Ordering::Relaxed);
         Some(())
     }
 }

@@ -53,6 +53,7 @@ async fn connection_survives_xdp_mode_changes() {
             world.reply = reply;
             world.apply().await;
             let node = &world.nodes[1];
+            node.dataplane().check_paths().await;
             let status = node.dataplane().xdp_status().await.borrow().clone().unwrap();
             assert_eq!(status.mode, mode, "{status}");
             let before = node.packets("xdp").await;
@@ -83,9 +84,15 @@ async fn xdp_is_disabled_if_its_self_test_cannot_transmit_packets() {
         plug(&Netlink::open(&world.switch).unwrap(), &node.netns, "n1", node.address).await;
         shell(&node.netns, "ip link set eth0 address 02:00:00:00:00:12").unwrap();
         shell(&world.switch, "ethtool -K n1 tx off").unwrap();
+        for other in [&world.client, &world.nodes[0].netns] {
+            shell(other, "ip neighbour flush dev eth0").unwrap();
+        }
         let _link = (mode == XdpMode::Native).then(|| physical_link(&world));
         world.apply().await;
         node.dataplane().resync().await.unwrap();
+        let before = node.packets("xdp").await;
+        assert!(tcp(&world.client, (node.address, PUBLISHED)).unwrap().echo(100_000).unwrap());
+        assert_eq!(node.packets("xdp").await, before, "XDP forwarded packets before its self-test");
         let paths = world.nodes[1].dataplane().check_paths().await;
         let status = world.nodes[1].dataplane().xdp_status().await.borrow().clone().unwrap();
         assert_eq!(status.mode, mode, "{status}: {paths:?}");
@@ -110,6 +117,7 @@ async fn xdp_keeps_forwarding_connections_after_maglev_backends_change() {
         (world.published[0].backends, world.published[0].inactive) = ([task].into(), [draining].into());
         world.apply().await;
         let node = &world.nodes[1];
+        node.dataplane().check_paths().await;
         let by_tc = async || {
             node.packets("ingress-out").await + node.packets("reply-in").await - node.packets("xdp").await
         };

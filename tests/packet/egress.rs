@@ -166,6 +166,38 @@ fn blocking_cloud_metadata_rejects_existing_and_new_flows() {
 }
 
 #[test]
+fn blocking_cloud_metadata_covers_all_clouds_but_not_dns() {
+    let mut world = open();
+    world.configure(BLOCK_METADATA);
+    for address in ["169.254.169.254", "169.254.42.42", "100.100.100.200", "168.63.129.16", "192.0.0.192"] {
+        for packet in [syn, udp] {
+            world.task(ANN_IF, &packet(ANN_PORT, &format!("{address}:80")));
+            assert_eq!(world.new_drops(), [DropReason::MetadataBlocked], "{address}");
+            world.task(ANN_IF, &packet(ANN_PORT, &format!("{address}:53"))).redirected();
+        }
+    }
+    world.task(ANN_IF, &syn(ANN_PORT, "100.100.100.100:80")).redirected();
+}
+
+#[test]
+fn last_hop_packet_reaches_host_but_no_task() {
+    let mut world = open();
+    world.publish(8080, 80, UDP, &[ANN]);
+    let outside = mapped(NODE, ANN, 40000);
+    world.task(ANN_IF, &syn(ANN_PORT, FAR)).redirected();
+    world.uplink(&tcp(FAR, &outside, SYN | ACK)).redirected();
+    world.task(ANN_IF, &tcp(ANN_PORT, FAR, ACK)).redirected();
+    for sent in [tcp(FAR, &outside, ACK), udp(FAR, "192.0.2.11:8080")] {
+        // The second round finds the flow in the cache.
+        for ttl in [0, 1] {
+            world.uplink(&Packet { ttl, ..sent.clone() }).dropped(DropReason::TtlExceeded);
+            world.uplink(&Packet { ttl: 2, ..sent.clone() }).bytes_to(ANN_IF);
+        }
+    }
+    world.uplink(&Packet { ttl: 1, ..tcp("9.9.9.8:443", &outside, ACK) }).passed();
+}
+
+#[test]
 fn task_cannot_send_packets_to_the_vxlan_port() {
     let mut world = open();
     for node in ["192.0.2.12", "9.9.9.9", NODE] {

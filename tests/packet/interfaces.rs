@@ -44,6 +44,13 @@ fn external_packets_with_loopback_source_are_dropped() {
 }
 
 #[test]
+fn external_packets_without_unicast_source_are_dropped() {
+    for from in ["0.0.0.0:1", "224.0.0.1:1", "239.255.255.250:1", "255.255.255.255:1"] {
+        world(0).uplink(&syn(from, "192.0.2.11:8080")).dropped(DropReason::Martian);
+    }
+}
+
+#[test]
 fn tunnelled_request_for_this_nodes_address_is_dropped_unless_address_is_shared() {
     let request = syn(FROM, "203.0.113.1:8080").dmac(request_mac(BOB));
     world(0).tunnel(INGRESS_VNI, PEER, &request).dropped(DropReason::TunnelMark);

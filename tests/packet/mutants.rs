@@ -128,6 +128,12 @@ const MUTANTS: &[Mutant] = &[
         replacement: "",
     },
     Mutant {
+        name: "cached flow ignores the TTL",
+        file: "conntrack/flow_cache.rs",
+        original: "as u8 >= MIN_TTL",
+        replacement: "as u8 >= MIN_TTL - 1",
+    },
+    Mutant {
         name: "FIN handled by the flow cache",
         file: "conntrack/flow_cache.rs",
         original: "flags & (SYN | FIN | RST) != 0",

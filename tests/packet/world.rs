@@ -207,7 +207,7 @@ impl World {
             dns_ifindex: DNS_IF,
             uplink_ifindex: UPLINK,
             tunnel_mtu: 1430,
-            flags,
+            flags: flags | mesh_abi::net::XDP_TESTED,
             data_path_port: Be16::new(4789),
             reserved: 0,
         };

@@ -95,6 +95,7 @@ expect_bytes() {
 xdp_forwards_published_port() {
     step "native XDP in $2"
     eventually download "$1" small
+    eventually on "$1" 'meshctl info | grep -F "native (set by --xdp)"'
     # `ip` prints "xdpgeneric" for generic mode.
     on "$1" "ethtool -i eth0 | grep -x 'driver: $2'; /usr/sbin/ip link show eth0 | grep -w xdp" >/dev/null
     # The tc programs handle the first and last packets of each connection, and refresh the caches.

@@ -55,7 +55,7 @@ impl XdpMode {
             (Self::Auto, None) => (Self::Off, "the uplink is not a NIC".to_owned()),
             (mode, _) => (mode, "set by --xdp".to_owned()),
         };
-        XdpStatus { mode, reason }
+        XdpStatus { mode, reason, is_tested: false }
     }
 }
 
@@ -75,11 +75,25 @@ pub struct XdpStatus {
     pub mode: XdpMode,
     /// Human-readable reason why this mode is in effect.
     pub reason: String,
+    /// Whether the self-test has passed. Until then, the program leaves all packets to the tc programs.
+    pub is_tested: bool,
+}
+
+impl XdpStatus {
+    pub(crate) fn off(reason: String) -> Self {
+        Self { mode: XdpMode::Off, reason, is_tested: false }
+    }
+
+    /// Returns whether the program is attached, but has not passed the self-test.
+    pub(crate) fn awaits_test(&self) -> bool {
+        self.mode != XdpMode::Off && !self.is_tested
+    }
 }
 
 impl fmt::Display for XdpStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.mode.name(), self.reason)
+        let note = if self.awaits_test() { "; idle until its self-test passes" } else { "" };
+        write!(f, "{} ({}{note})", self.mode.name(), self.reason)
     }
 }
 
@@ -105,7 +119,7 @@ pub fn configure(
         XdpMode::Generic => attach(program, netns, name, programs::XdpMode::Skb, &pin),
         XdpMode::Auto | XdpMode::Off => Ok(()),
     });
-    done.map_or_else(|error| XdpStatus { mode: XdpMode::Off, reason: error.to_string() }, |()| status)
+    done.map_or_else(|error| XdpStatus::off(error.to_string()), |()| status)
 }
 
 fn driver(interface: &str) -> Option<String> {
@@ -142,7 +156,7 @@ mod tests {
     #[test]
     fn xdp_mode_depends_on_nic_driver_unless_set_explicitly() {
         let describe = |mode: &str, driver| mode.parse::<XdpMode>().unwrap().resolve(driver).to_string();
-        assert_eq!(describe("auto", Some("ice")), "native (driver ice)");
+        assert_eq!(describe("auto", Some("ice")), "native (driver ice; idle until its self-test passes)");
         assert_eq!(
             describe("auto", Some("virtio_net")),
             "off (driver virtio_net is not known to benefit from XDP)"

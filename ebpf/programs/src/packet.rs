@@ -37,6 +37,9 @@ pub const ETH_ARP: u16 = 0x0806;
 /// Ethernet type of IPv6.
 pub const ETH_IPV6: u16 = 0x86dd;
 
+/// Lowest time to live with which a router forwards a packet (RFC 1812 section 5.3.1).
+pub const MIN_TTL: u8 = 2;
+
 /// TCP flag FIN.
 pub const FIN: u8 = 0x01;
 /// TCP flag SYN.
@@ -172,6 +175,8 @@ pub struct Header {
     /// Non-zero if the packet is a reply that network policy has denied. The flow record then swaps source and
     /// destination, so that it shows the direction of the request.
     pub is_denied_reply: u8,
+    /// Time to live from the IP header.
+    pub ttl: u8,
 }
 
 impl Header {
@@ -200,6 +205,7 @@ impl Header {
             kind: PacketKind::Other,
             cacheable: 0,
             is_denied_reply: 0,
+            ttl: vni as u8,
         }
     }
 
@@ -253,6 +259,7 @@ impl<'a> Packet<'a> {
         self.l4 = ETH_LEN + header;
         self.id = port([ip[4], ip[5]]);
         self.fragment = u16::from_be_bytes([ip[6], ip[7]]);
+        self.ttl = ip[8];
         self.protocol = ip[9];
         self.src = address([ip[12], ip[13], ip[14], ip[15]]);
         self.dst = address([ip[16], ip[17], ip[18], ip[19]]);

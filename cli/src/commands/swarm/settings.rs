@@ -22,7 +22,8 @@ pub struct SettingFlags {
         hide_possible_values = true
     )]
     autolock: Option<bool>,
-    /// Block tasks from reaching the cloud metadata address, 169.254.169.254. Tasks on the host network are not blocked
+    /// Block tasks from reaching cloud metadata addresses, such as 169.254.169.254. DNS and tasks on the host network
+    /// are not blocked
     #[arg(
         long,
         value_name = "BOOL",

@@ -44,8 +44,8 @@ crate::labels!(ClusterValues for Cluster including gateway: crate::GatewayValues
         if_invalid: None => "the default",
     }
 
-    /// Stops tasks from reaching the cloud metadata address, 169.254.169.254. It does not apply to tasks on the host
-    /// network. `--block-metadata` sets this label.
+    /// Stops tasks from reaching cloud metadata addresses, such as 169.254.169.254. It does not apply to DNS or to tasks
+    /// on the host network. `--block-metadata` sets this label.
     BLOCK_METADATA = "mesh.block-metadata" => block_metadata: bool {
         since: 4,
         parse: Value::switch => "`on`, `off`",

@@ -7,7 +7,8 @@
 //! expires when the daemon changes a map, or when a SYN restarts the flow. Packets that can change conntrack state
 //! (SYN, FIN, RST and one packet per period) take the slow path.
 
-use mesh_abi::addressing::{INSIDE_MARK, OVERHEAD};
+use aya_ebpf::bindings::__sk_buff;
+use mesh_abi::addressing::{INGRESS_VNI, INSIDE_MARK, OVERHEAD};
 use mesh_abi::cache::{CachedFlow, FlowCacheKey};
 use mesh_abi::conntrack::{TCP, Tuple, UDP};
 use mesh_abi::counter::Path;
@@ -22,7 +23,7 @@ use crate::packet::buffer::Buffer;
 use crate::packet::next_hop::cache_period;
 use crate::packet::skb::{Cover, Skb, half_at, word_at};
 use crate::packet::verdict::{Verdict, count_number};
-use crate::packet::{ACK, ETH_IPV4, FIN, FRAGMENTED, Packet, PacketKind, RST, SYN, nat};
+use crate::packet::{ACK, ETH_IPV4, FIN, FRAGMENTED, MIN_TTL, Packet, PacketKind, RST, SYN, nat};
 use crate::scratch::{self, Arrival, Scratch};
 use crate::shared::{Shared, store};
 use crate::{edges, tunnel};
@@ -38,7 +39,7 @@ const DATAGRAM: u32 = 1 << 29;
 pub const DECRYPTED: u32 = 1 << 28;
 
 /// Maximum number of bytes that a TCP flow may transfer through the flow cache before one packet must take the slow
-/// path again. The limit applies to packets that arrive on an uplink or tunnel.
+/// path again. The limit applies to packets from outside the cluster, which arrive on an uplink or in the ingress VNI.
 ///
 /// The limit exists because only the slow path records a flow's sequence number. Conntrack needs a recent sequence
 /// number to validate a FIN or RST ([`mesh_abi::conntrack::Flow::is_in_window`]).
@@ -94,7 +95,34 @@ pub fn uplink_fast_path(skb: Skb) -> Option<Verdict> {
         return Some(apply(skb, find::<0>(skb, uplink_origin(skb.ifindex()), Be32::ZERO)?));
     };
     let flow = find::<INNER>(skb, tunnel_origin(vni), node)?;
-    if tunnel::decapsulate(skb) { Some(apply(skb, flow)) } else { None }
+    if tunnel::decapsulate(skb, || ends_at_socket(flow) != 0) { Some(apply(skb, flow)) } else { None }
+}
+
+/// Returns 1 if the cached TCP flow leads to a local task that has replied from a socket since the last SYN, and so does
+/// not forward the flow. Otherwise returns 0. This is a BPF global function, so the verifier checks it only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn ends_at_socket(flow: *const Shared<CachedFlow>) -> i32 {
+    // SAFETY: the only caller, `uplink_fast_path`, passes a reference.
+    let Some(flow) = (unsafe { flow.as_ref() }) else { return 0 };
+    let Some(task) = Verdict::from_words(flow.get().verdict).to_task() else { return 0 };
+    let ports = flow.get().ports.rotate_left(16);
+    let key = FlowCacheKey { src: flow.get().dst, dst: flow.get().src, ports, origin: from_task(task) };
+    let Some(reply) = FLOW_CACHE.get(index_of(&key)) else { return 0 };
+    let is_current = reply.get().key == key && reply.get().epoch == epoch(&key);
+    i32::from(is_current && reply.get().has_socket != 0 && flow.get().key.origin & DATAGRAM == 0)
+}
+
+/// Returns the value for [`CachedFlow::has_socket`]. The kernel detaches a packet from its socket before it forwards the
+/// packet. This is a BPF global function, so the verifier checks it only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn has_socket(skb: *mut __sk_buff) -> u32 {
+    const AF_INET: u32 = 2;
+    const AF_INET6: u32 = 10;
+    // SAFETY: `skb` is the context of the running program, whose socket is null or valid.
+    let socket = unsafe { (*skb).__bindgen_anon_2.sk.as_ref() };
+    socket.is_some_and(|socket| matches!(socket.family, AF_INET | AF_INET6)).into()
 }
 
 /// Runs the fast path for a packet on the encryption TAP device.
@@ -134,8 +162,10 @@ impl Plain {
         let half = |at: usize| unsafe { half_at(data + AT + at) };
         // SAFETY: the bounds check above ensures that every read is within the packet. All offsets are even.
         let word = |at: usize| unsafe { word_at(data + AT + at) };
-        let plain =
-            half(12) == ETH_IPV4.to_be() && half(14) as u8 == 0x45 && half(20) & FRAGMENTED.to_be() == 0;
+        let plain = half(12) == ETH_IPV4.to_be()
+            && half(14) as u8 == 0x45
+            && half(20) & FRAGMENTED.to_be() == 0
+            && half(22) as u8 >= MIN_TTL;
         let (protocol, total) = ((half(22) >> 8) as u8, u32::from(u16::from_be(half(16))));
         if !plain || (protocol != TCP && protocol != UDP) || total < 40 || total + 14 + AT as u32 > skb.len()
         {
@@ -186,7 +216,7 @@ pub fn of_packet(skb: impl Buffer, packet: &Plain, from: Be32) -> Option<&'stati
         && flow.get().epoch == FLOW_EPOCHS.get(index)?.get();
     let far = packet.is_tcp()
         && packet.number.wrapping_sub(flow.get().number) >= MAX_CACHED_ADVANCE
-        && key.origin & TUNNEL != TASK
+        && (key.origin & TUNNEL == UPLINK || key.origin & !DECRYPTED == tunnel_origin(INGRESS_VNI))
         && flow.get().paths != Path::ReplyIn as u32 + 1;
     let segment = skb.gso_size();
     let size = if segment == 0 { packet.total } else { packet.headers + segment };
@@ -310,7 +340,7 @@ pub fn cache_verdict(packet: &Packet, verdict: &Verdict) {
         return;
     }
     if let Some(flow) = insert(packet, arrival, verdict, paths) {
-        store!(flow, observed = observed.get());
+        store!(flow, observed = observed.get(), has_socket = has_socket(packet.skb.0));
     }
 }
 

@@ -17,7 +17,7 @@ use aya_ebpf::bindings::{
     BPF_FIB_LKUP_RET_SUCCESS, BPF_FIB_LOOKUP_SKIP_NEIGH, BPF_FIB_LOOKUP_SRC, bpf_fib_lookup as FibLookup,
 };
 use aya_ebpf::helpers::bpf_fib_lookup;
-use mesh_abi::addressing::{CLOUD_METADATA, HOST_DEVICE_MAC, OWN_NET, TASK_CLIENT};
+use mesh_abi::addressing::{HOST_DEVICE_MAC, OWN_NET, TASK_CLIENT, is_cloud_metadata};
 use mesh_abi::conntrack::{Flow, FlowKey, ICMP, Kind, TCP, Tuple, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
@@ -165,7 +165,7 @@ fn is_on_uplink(address: u32, ifindex: u32) -> bool {
 /// the host.
 #[inline(always)]
 pub fn send(packet: &mut Packet, new: &Tuple, config: &NodeConfig) -> Result<Verdict, Reject> {
-    if new.dst == CLOUD_METADATA && config.flags & BLOCK_METADATA != 0 {
+    if config.flags & BLOCK_METADATA != 0 && is_metadata(new.dst.raw(), new.dport.get().into()) != 0 {
         return Err(Reject::reset(DropReason::MetadataBlocked));
     }
     ports::insert(&EGRESS_PORTS, new.sport);
@@ -187,6 +187,14 @@ pub fn send(packet: &mut Packet, new: &Tuple, config: &NodeConfig) -> Result<Ver
     count(packet.skb, Path::EgressOut);
     translate(packet, new)?;
     Ok(Verdict::uplink(local.ifindex).with_max_size(mtu))
+}
+
+/// Returns 1 if [`is_cloud_metadata`] is true for `address`, which is in network byte order. This is a BPF global
+/// function, so the verifier checks its branches only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn is_metadata(address: u32, port: u32) -> u32 {
+    is_cloud_metadata(Be32::from_raw(address), port as u16).into()
 }
 
 /// Returns the policy ID of the service with `mesh.allow` that publishes `port` at another node's `address`, or 0.

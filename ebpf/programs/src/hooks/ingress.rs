@@ -35,7 +35,7 @@ use crate::maps::{CONFIG, FORWARDED_PORTS, PUBLISHED_PORTS, config};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{Reject, Verdict, count};
-use crate::packet::{ETH_IPV4, Frame, Packet, PacketKind, early_fragments, local_reply, nat};
+use crate::packet::{ETH_IPV4, Frame, MIN_TTL, Packet, PacketKind, early_fragments, local_reply, nat};
 use crate::policy::{self, Role};
 use crate::shared::{Lookup, Shared, store};
 use crate::tunnel::{encryption, numbers, overlay, probe};
@@ -70,6 +70,7 @@ pub fn from_uplink(skb: Skb) -> Result<Verdict, Reject> {
 #[inline(always)]
 fn other_traffic(packet: &mut Packet) -> Result<Verdict, Reject> {
     if let Some(flow) = egress::find_reply_flow(packet) {
+        check_forwardable(packet)?;
         return egress::to_task(packet, flow);
     }
     early_fragments::keep(packet, Be32::ZERO);
@@ -115,9 +116,7 @@ pub fn published(tuple: &Tuple, protocol: u8, address: Be32) -> Option<&'static 
 /// TCP reset or ICMP error is sent through the same uplink.
 #[inline(always)]
 fn request(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) -> Result<Verdict, Reject> {
-    if is_martian(packet.src, packet.dst) {
-        return Err(DropReason::Martian.into());
-    }
+    check_forwardable(packet)?;
     uplinks::note_request(packet.skb, packet.tuple.src, packet.dst);
     let (skb, uplink) = (packet.skb, packet.skb.ifindex());
     if uplink != config.uplink_ifindex {
@@ -144,10 +143,20 @@ fn request(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) -> Res
     }
 }
 
-/// Returns whether either address is in 127.0.0.0/8. A task would treat such a packet as local traffic.
+/// Fails if the kernel would not route this packet from an uplink to a container.
+#[inline(always)]
+fn check_forwardable(packet: &Packet) -> Result<(), DropReason> {
+    if is_martian(packet.src, packet.dst) {
+        return Err(DropReason::Martian);
+    }
+    if packet.ttl < MIN_TTL { Err(DropReason::TtlExceeded) } else { Ok(()) }
+}
+
+/// Returns whether a packet from another machine cannot have these addresses (RFC 1812 section 5.3.7). A task would
+/// treat a loopback address as local traffic, and an error reply to a multicast address would reach many hosts.
 #[inline(always)]
 pub fn is_martian(src: Be32, dst: Be32) -> bool {
-    src.bytes()[0] == 127 || dst.bytes()[0] == 127
+    matches!(src.bytes()[0], 127 | 224..=239) || matches!(src.raw(), 0 | u32::MAX) || dst.bytes()[0] == 127
 }
 
 /// Sends a request for a published port to its local or remote backend, selecting a backend if the flow is new.

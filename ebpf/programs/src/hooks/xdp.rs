@@ -19,7 +19,7 @@ use mesh_abi::cache::{CachedFlow, FlowCacheKey, NextHop};
 use mesh_abi::conntrack::{FlowKey, TCP, Tuple, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
-use mesh_abi::net::NodeConfig;
+use mesh_abi::net::{NodeConfig, XDP_TESTED};
 use mesh_abi::probe::{PROBE_PORT, XDP_TEST_REQUEST};
 use mesh_abi::{Be16, Be32};
 
@@ -90,7 +90,13 @@ impl XdpFrame {
 #[inline(always)]
 pub fn from_uplink(frame: XdpFrame) -> u32 {
     let Some(config) = CONFIG.get(0) else { return XDP_PASS };
-    let written = if tunnel::can_decapsulate(frame, config) { reply(frame) } else { request(frame, config) };
+    let written = if config.flags & XDP_TESTED == 0 {
+        None
+    } else if tunnel::can_decapsulate(frame, config) {
+        reply(frame)
+    } else {
+        request(frame, config)
+    };
     match written {
         None if self_test(frame, config) => XDP_TX,
         None => XDP_PASS,

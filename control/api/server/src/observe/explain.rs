@@ -3,11 +3,12 @@
 //! The leader looks up the connection's route in the store. The nodes on that route then query their DNS server, check
 //! their tunnels and run the eBPF network policy code (`policy::check`).
 
+mod overlap;
 mod target;
 mod url;
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use axum::Json as JsonResponse;
@@ -17,7 +18,7 @@ use mesh_api::policy::ConnectionCheck;
 use mesh_core::id::NodeId;
 use mesh_core::object::{Task, TaskState};
 use mesh_core::store::Store;
-use mesh_dataplane::desired::{CLOUD_METADATA, TASK_CLIENT};
+use mesh_dataplane::desired::{TASK_CLIENT, is_cloud_metadata};
 use mesh_dataplane::policy::{Connection, Counterpart, Verdict};
 use mesh_manager::node_clients::{NodeClient, RESPONSE_TIMEOUT};
 use mesh_policy::Label;
@@ -141,11 +142,27 @@ impl Explainer<'_> {
 
     async fn follow_client(&mut self, client: Ipv4Addr) -> Result<(), Stop> {
         let route = target::of_client(self.store, client, self.host, self.port)?;
+        self.check_overlap(&route, client.into())?;
         self.reach(&route, None, |backend| Counterpart::Client {
             source: client,
             requested: route.requested(backend),
         })
         .await
+    }
+
+    /// Fails if a backend of a published port routes its replies to `client` into an overlay network. Replies belong in
+    /// the ingress network, so an overlap with that network affects only a few addresses.
+    fn check_overlap(&mut self, route: &Route<'_>, client: IpAddr) -> Result<(), Obstacle> {
+        let backends = route.backends().unwrap_or_default();
+        let found = backends.iter().find_map(|it| overlap::attached_network(self.store, it.task, client));
+        let Some(network) = found else { return Ok(()) };
+        if !network.spec.ingress || client == network.subnet.broadcast() {
+            return Err(overlap::obstacle(network, client, "so replies do not reach the client"));
+        }
+        let Obstacle { check, detail, fix } =
+            overlap::obstacle(network, client, "so connections fail once a backend gets that address");
+        self.advise(check, detail, fix);
+        Ok(())
     }
 
     async fn follow_task(&mut self, task: &Task) -> Result<(), Stop> {
@@ -167,8 +184,10 @@ impl Explainer<'_> {
         }
         let endpoint = target::egress_endpoint(self.store, task)?;
         let is_blocked = self.store.cluster().is_some_and(|it| it.spec.labels.parsed().block_metadata);
-        if is_blocked && addresses.contains(&CLOUD_METADATA) {
-            let detail = format!("the cluster blocks the metadata address {CLOUD_METADATA} for all tasks");
+        if is_blocked
+            && let Some(address) = addresses.iter().find(|it| is_cloud_metadata(**it, self.port.number))
+        {
+            let detail = format!("the cluster blocks the metadata address {address} for all tasks");
             let fix = "meshctl swarm update --block-metadata=false".to_owned();
             return Err(Obstacle { check: "policy", detail, fix }.into());
         }
@@ -190,6 +209,9 @@ impl Explainer<'_> {
         // If the target is a published port on a node, continue as for a task on the backend's node that connects to
         // `requested`. The caller's node applies `mesh.allow` even if the receiving node would not recognise a task.
         if let Some((route, requested)) = target::through_node(self.store, task, addresses[0], self.port)? {
+            if route.node != task.node {
+                self.check_overlap(&route, requested.into())?;
+            }
             self.reach(&route, None, |_| Counterpart::Client { source: TASK_CLIENT, requested }).await?;
         }
         // Report a denial of egress last, because its fix widens the policy and cannot lift the other obstacles.
