@@ -138,6 +138,8 @@ impl Dataplane {
         let verdict_program = programs.load_unattached(mesh_abi::program::POLICY_VERDICT)?.try_clone();
         let verdict_program =
             (verdict_program.map_err(background("the policy query program"))?, netns.clone());
+        let expiry_program = programs.load_unattached(mesh_abi::program::EXPIRE_FLOWS)?.try_clone();
+        let expiry_program = expiry_program.map_err(background("the flow expiry program"))?;
         edges::set_enabled(&pins, config.traffic_metrics)?;
         let map_ids = programs.map_ids();
         let reconciler = Reconciler::new(&netns, &run_dir, programs, maps, attached, config.xdp)?;
@@ -171,7 +173,7 @@ impl Dataplane {
         tasks.extend(config.resync_every.map(|period| {
             essential::spawn_until("dataplane resync", dropped(), resync_every(period, weak()))
         }));
-        let collector = Collector::start(&pins, applied.clone())
+        let collector = Collector::start(&pins, expiry_program, applied.clone())
             .map_err(background("the conntrack garbage collector"))?;
         let probes = Probes::start(&netns, &pins, applied.clone())?;
         let paths = Arc::new(Paths::new(&netns, &reconciler, applied.clone()).await);
@@ -435,6 +437,9 @@ async fn watch_host_settings(changes: SettingChanges, reconciler: Weak<Mutex<Rec
         let Some(reconciler) = reconciler.upgrade() else { return };
         for error in reconciler.lock().await.apply_host_settings().await {
             tracing::warn!(%error, "cannot restore a host setting");
+        }
+        if let Err(error) = reconciler.lock().await.follow_local_routes().await {
+            tracing::warn!(%error, "cannot update the dataplane after a local route changed");
         }
         drop(reconciler);
         tokio::time::sleep(PAUSE).await;

@@ -17,6 +17,7 @@ use std::io;
 use std::net::Ipv4Addr;
 
 use mesh_process::essential;
+use netlink_sys::AsyncSocket;
 use nix::errno::Errno;
 
 use crate::netns::{Netns, NetnsError};
@@ -127,12 +128,19 @@ impl Netlink {
     /// Opens a socket in `netns`. Must be called in a tokio runtime, which drives the socket until the last clone of
     /// this value is dropped.
     pub fn open(netns: &Netns) -> Result<Self, NetlinkError> {
+        Self::connect(netns, false)
+    }
+
+    /// Opens a socket. If `filters_dumps` is set, the kernel returns only the objects that match a request's header.
+    fn connect(netns: &Netns, filters_dumps: bool) -> Result<Self, NetlinkError> {
         let runtime = tokio::runtime::Handle::current();
         let made = netns.run(|| {
             let _reactor = runtime.enter();
-            rtnetlink::new_connection()
+            let (mut connection, handle, _) = rtnetlink::new_connection()?;
+            connection.socket_mut().socket_mut().set_netlink_get_strict_chk(filters_dumps)?;
+            Ok((connection, handle))
         })?;
-        let (connection, handle, _) =
+        let (connection, handle) =
             made.map_err(|source| NetlinkError::Socket { netns: netns.name().to_owned(), source })?;
         essential::spawn("netlink connection", connection);
         Ok(Self { handle, netns: netns.clone() })

@@ -179,10 +179,8 @@ impl Reconciler {
             }
             self.left_out.clone_from(&left_out);
         }
-        let address = state.node.data_path_addr;
-        if self.applied.borrow().state.as_ref().is_some_and(|old| old.node.data_path_addr != address) {
-            // The data path address has changed. Clear the cache, because the routes and the cached uplinks refer to
-            // the old address.
+        if self.applied.borrow().state.as_ref().is_some_and(|old| old.node != state.node) {
+            // The host's settings and the cached uplinks depend on the node's address, port and list of uplinks.
             self.clear_cache();
         }
         let services = Arc::new(ServiceNumbers::of(&state));
@@ -248,10 +246,10 @@ impl Reconciler {
         let netlink = self.devices.netlink();
         let sysctls = set_host_sysctls(netlink.netns()).map_err(DataplaneError::from);
         let route = self.devices.route_to_tasks(state.node.data_path_addr).await.map_err(Into::into);
-        // Add a routing rule that allows only root to send to the overlay's UDP port. Without the rule, other nodes
-        // would accept an ordinary user's packets as this node's tunnel traffic. A socket bound to an interface
-        // bypasses the rule, so the `uplink_egress` program also drops forged tunnel packets.
-        let rule = netlink.restrict_port_to_root(Some(state.node.data_path_port)).await.map_err(Into::into);
+        let rule = netlink
+            .restrict_port_to_root(Some(state.node.data_path_port), &state.node.uplinks)
+            .await
+            .map_err(Into::into);
         [sysctls, route, rule].into_iter().filter_map(Result::err).collect()
     }
 
@@ -304,7 +302,10 @@ impl Reconciler {
         } else {
             self.devices.indexes().await?
         };
-        let interfaces = HostInterfaces { indexes, tunnel_mtus: self.tunnel_mtus.clone(), ..interfaces };
+        let xdp_tested =
+            self.xdp_uplink.filter(|_| self.xdp_status.borrow().as_ref().is_some_and(|it| it.is_tested));
+        let interfaces =
+            HostInterfaces { indexes, xdp_tested, tunnel_mtus: self.tunnel_mtus.clone(), ..interfaces };
         // Install the policies first, so that no endpoint or published port refers to a missing policy.
         let policies = crate::policy::wanted(&state, &whole);
         errors.extend(self.install_policies(&policies, &state));
@@ -457,8 +458,9 @@ impl Reconciler {
             }
             Err(error) => errors.push(error.into()),
         }
-        errors
-            .extend(self.devices.netlink().restrict_port_to_root(None).await.err().map(DataplaneError::from));
+        errors.extend(
+            self.devices.netlink().restrict_port_to_root(None, &[]).await.err().map(DataplaneError::from),
+        );
         errors.extend(host_interfaces::set_own_number(self.devices.netlink(), None).await.err());
         errors.extend(self.reserved_ports.clear());
         errors.extend(self.held_ports.set(&[]).err().map(DataplaneError::from));

@@ -1,6 +1,6 @@
 //! Selects the uplinks: the host interfaces on which published ports are served.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
@@ -12,6 +12,9 @@ use crate::plan::Uplink;
 
 /// MTU assumed for the underlay network if it cannot be taken from any uplink. This is the Ethernet default.
 const DEFAULT_MTU: u16 = 1500;
+
+/// Maximum number of [`routed_addresses`]. It is a quarter of the map `NODE_ADDRESSES`.
+const ROUTED_ADDRESSES_MAX: usize = 256;
 
 /// A machine's uplinks: the host interfaces on which published ports are served. [`find`] selects them.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,7 +43,10 @@ pub async fn find(
 ) -> Result<Uplinks, NetlinkError> {
     let mut names: BTreeSet<String> = chosen.iter().cloned().collect();
     let (mut addresses, mut mtus, mut left_out) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
-    let all = netlink.all_addresses().await?;
+    let mut all = netlink.all_addresses().await?;
+    for (address, index) in routed_addresses(netlink).await? {
+        all.entry(index).or_default().push(IpAddr::V4(address).into());
+    }
     // Fetch only links that have an IPv4 address. Listing all links is slow, because every task adds veth interfaces.
     let is_relevant = |net: &IpNet| net.addr().is_ipv4() || net.addr() == data_path_addr;
     for (index, own) in all.iter().filter(|(_, own)| own.iter().any(is_relevant)) {
@@ -58,12 +64,39 @@ pub async fn find(
             left_out.push(link.name.clone());
         }
         if is_supported || has_tunnels {
-            mtus.extend((has_tunnels || !(uplink.is_virtual || link.is_raw_ip)).then_some(uplink.mtu));
+            mtus.extend((has_tunnels || !(is_virtual(&link) || link.is_raw_ip)).then_some(uplink.mtu));
             names.insert(link.name);
         }
     }
     let path_mtu = mtus.first().copied().unwrap_or(DEFAULT_MTU);
     Ok(Uplinks { names: names.into_iter().collect(), addresses, path_mtu, left_out })
+}
+
+/// Returns the addresses that the node has through routes of the type `local`, with their interface indexes. Google
+/// Cloud installs the addresses of its load balancers that way. If there are too many, the largest prefixes are skipped.
+pub(crate) async fn routed_addresses(netlink: &Netlink) -> Result<BTreeMap<Ipv4Addr, u32>, NetlinkError> {
+    let mut routes = netlink.local_routes().await?;
+    routes.retain(|(net, _)| !is_node_local(net.addr()));
+    routes.sort_by_key(|(net, _)| net.hostmask());
+    let mut addresses = BTreeMap::new();
+    for (net, index) in routes {
+        let range = net.network()..=net.broadcast();
+        if range.size_hint().0 <= ROUTED_ADDRESSES_MAX - addresses.len() {
+            for address in range {
+                addresses.entry(address).or_insert(index);
+            }
+        }
+    }
+    Ok(addresses)
+}
+
+/// Returns whether `address` is a loopback or link-local address, or a node's number. No client has a route to those.
+fn is_node_local(address: Ipv4Addr) -> bool {
+    address.is_loopback() || address.is_link_local() || address.octets()[0] == ASSIGNED_NUMBER_PREFIX
+}
+
+fn is_virtual(link: &Link) -> bool {
+    link.name == LOOPBACK || [LinkKind::Bridge, LinkKind::Other("dummy".to_owned())].contains(&link.kind)
 }
 
 fn is_public(link: &Link) -> bool {
@@ -84,14 +117,8 @@ pub(crate) async fn read(
 
 fn describe(link: &Link, addresses: &[IpNet], data_path_addr: IpAddr) -> Uplink {
     let is_loopback = link.name == LOOPBACK;
-    // Skip the loopback and link-local addresses of `lo`, and the node's number. Keep any other address on `lo`, because
-    // external clients may reach it through a route to this machine.
-    let is_private = |address: Ipv4Addr| {
-        is_loopback
-            && (address.is_loopback()
-                || address.is_link_local()
-                || address.octets()[0] == ASSIGNED_NUMBER_PREFIX)
-    };
+    // External clients may reach the other addresses of `lo` through a route to this machine.
+    let is_private = |address| is_loopback && is_node_local(address);
     let usable = addresses.iter().filter_map(|net| match net {
         IpNet::V4(net) if net.addr() == data_path_addr || !is_private(net.addr()) => Some(net),
         _ => None,
@@ -103,7 +130,5 @@ fn describe(link: &Link, addresses: &[IpNet], data_path_addr: IpAddr) -> Uplink 
         addresses: usable.clone().map(Ipv4Net::addr).collect(),
         subnets: usable.map(Ipv4Net::trunc).collect(),
         is_raw_ip: link.is_raw_ip,
-        is_virtual: is_loopback
-            || [LinkKind::Bridge, LinkKind::Other("dummy".to_owned())].contains(&link.kind),
     }
 }

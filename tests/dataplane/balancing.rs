@@ -3,15 +3,19 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use aya::maps::HashMap;
+use mesh_abi::Be32;
 use mesh_abi::conntrack::{Flow, FlowKey, Kind};
-use mesh_abi::map::FLOW_MAPS;
+use mesh_abi::map::{FLOW_MAPS, NODE_ADDRESSES};
+use mesh_abi::net::NodeAddress;
 use mesh_dataplane::desired::{Balancing, EndpointId, IngressReply, Method};
 use mesh_dataplane::netlink::Netlink;
+use mesh_dataplane::uplinks;
 
 use crate::traffic::{EchoConnection, tcp, tcp_from, tcp_server};
-use crate::world::{Node, PUBLISHED, TARGET, VNI, World};
+use crate::world::{Node, PUBLISHED, TARGET, VNI, World, shell};
 
 /// Creates three nodes and spreads TCP servers across them. `tasks` is the number of servers. All servers are backends
 /// of one published port.
@@ -116,13 +120,59 @@ async fn connections_survive_floating_ip_moving_between_nodes() {
     }
 }
 
+/// Runs `ip` on every node, and waits until each node has noticed that it has gained or lost `address`.
+async fn configure_all(world: &World, arguments: &str, address: Ipv4Addr, is_own: bool) {
+    for node in &world.nodes {
+        shell(&node.netns, &format!("ip {arguments} dev eth0")).unwrap();
+        let own: HashMap<_, Be32, NodeAddress> = node.map(NODE_ADDRESSES).try_into().unwrap();
+        let noticed = async {
+            while own.get(&address.into(), 0).is_ok() != is_own {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), noticed).await.expect(arguments);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn floating_address_on_every_node_serves_published_port() {
+    let world = world(3, Balancing { method: Some(Method::RoundRobin), affinity: false }).await;
+    let floating = Ipv4Addr::new(198, 51, 100, 3);
+    for add in
+        ["address add 198.51.100.3/32", "route add local 198.51.100.3", "route add local 198.51.100.0/30"]
+    {
+        configure_all(&world, add, floating, true).await;
+        let mut connections = Vec::new();
+        for node in &world.nodes {
+            shell(&world.client, &format!("ip route replace {floating} via {}", node.address)).unwrap();
+            connections.extend(connect(&world, floating, 3));
+            assert_all_alive(&mut connections);
+        }
+        for netns in [&world.nodes[0].netns, &world.task(1).netns] {
+            assert_all_alive(&mut [(); 3].map(|()| tcp(netns, (floating, PUBLISHED)).unwrap()));
+        }
+        configure_all(&world, &add.replace(" add ", " delete "), floating, false).await;
+    }
+}
+
+#[tokio::test]
+async fn loopback_and_catch_all_routes_are_not_floating_addresses() {
+    let world = World::new(1).await;
+    let node = &world.nodes[0];
+    for route in ["127.0.0.9", "169.254.1.1", "10.0.0.0/8", "203.0.113.2 table 100", "203.0.113.1"] {
+        shell(&node.netns, &format!("ip route add local {route} dev lo")).unwrap();
+    }
+    let found = uplinks::find(&Netlink::open(&node.netns).unwrap(), &[], node.address.into()).await.unwrap();
+    assert_eq!(found.addresses, [node.address, Ipv4Addr::new(203, 0, 113, 1)].into());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn maglev_remaps_few_flows_on_backend_removal() {
     let mut world = world(5, Balancing { method: Some(Method::Maglev), affinity: false }).await;
     let backends = |world: &World| -> Vec<String> {
         let backend = |port| {
             let connection = tcp_from(&world.client, port, (world.nodes[0].address, PUBLISHED)).unwrap();
-            socket2::SockRef::from(connection.stream()).set_linger(Some(std::time::Duration::ZERO)).unwrap();
+            socket2::SockRef::from(connection.stream()).set_linger(Some(Duration::ZERO)).unwrap();
             connection.name
         };
         (20_000..20_100).map(backend).collect()

@@ -4,7 +4,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures_util::TryStreamExt;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteScope};
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
 use netlink_packet_route::rule::RuleAction;
 use rtnetlink::RouteMessageBuilder;
 
@@ -98,16 +100,27 @@ impl Netlink {
     /// Returns the IPv4 routes in the main table.
     pub async fn routes(&self) -> Result<Vec<Route>, NetlinkError> {
         let links = self.links().await?;
-        let messages: Vec<RouteMessage> = self
-            .handle
-            .route()
-            .get(RouteMessageBuilder::<Ipv4Addr>::new().build())
-            .execute()
-            .try_collect()
-            .await
-            .map_err(|error| NetlinkError::new("list routes".to_owned(), error))?;
+        let messages = self.list_routes(RouteMessageBuilder::<Ipv4Addr>::new()).await?;
         let name = |index| links.iter().find(|link| link.index == index).map(|link| link.name.clone());
         Ok(messages.iter().filter_map(|message| read_route(message, &name)).collect())
+    }
+
+    /// Returns the prefix and interface index of each IPv4 route that was added as with `ip route add local`.
+    pub async fn local_routes(&self) -> Result<Vec<(Ipv4Net, u32)>, NetlinkError> {
+        let filter = RouteMessageBuilder::<Ipv4Addr>::new().table_id(LOCAL_TABLE).kind(RouteType::Local);
+        // Let the kernel filter the routes, because a router can have a million others.
+        let messages =
+            Self::connect(&self.netns, true)?.list_routes(filter.protocol(RouteProtocol::Unspec)).await?;
+        let added = messages.iter().filter(|message| message.header.protocol != RouteProtocol::Kernel);
+        Ok(added.filter_map(read_local_route).collect())
+    }
+
+    async fn list_routes(
+        &self,
+        request: RouteMessageBuilder<Ipv4Addr>,
+    ) -> Result<Vec<RouteMessage>, NetlinkError> {
+        let listed = self.handle.route().get(request.build()).execute().try_collect().await;
+        listed.map_err(|error| NetlinkError::new("list routes".to_owned(), error))
     }
 
     async fn message(&self, route: &Route) -> Result<RouteMessage, NetlinkError> {
@@ -167,6 +180,18 @@ fn read_route(message: &RouteMessage, name: &impl Fn(u32) -> Option<String>) -> 
     }
     let destination = IpNet::new(destination, message.header.destination_prefix_length).ok()?;
     Some(Route { destination, gateway, link: link? })
+}
+
+fn read_local_route(message: &RouteMessage) -> Option<(Ipv4Net, u32)> {
+    let (mut destination, mut link) = (None, None);
+    for attribute in &message.attributes {
+        match attribute {
+            RouteAttribute::Destination(RouteAddress::Inet(address)) => destination = Some(*address),
+            RouteAttribute::Oif(index) => link = Some(*index),
+            _ => {}
+        }
+    }
+    Ipv4Net::new(destination?, message.header.destination_prefix_length).ok().zip(link)
 }
 
 fn read_address(address: &RouteAddress) -> Option<IpAddr> {

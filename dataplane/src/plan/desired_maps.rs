@@ -9,6 +9,7 @@ use mesh_abi::balancing::{ENCRYPTED_ONLY, LOOPBACK_ONLY};
 use mesh_abi::net::{
     BLOCK_METADATA, DRAINING, DnsClient, EGRESS, ENCRYPTED, Endpoint, HOST_TUNNELS, NodeAddress, NodeConfig,
     OFF_LINK, PUBLISHED_ONLY, Peer, REFUSE_PLAINTEXT, REPLY_DIRECT, SHARED, TaskInterface, UNPROVEN,
+    XDP_TESTED,
 };
 use mesh_abi::policy::peer_key;
 use mesh_abi::{Be16, Be32};
@@ -63,9 +64,6 @@ pub struct Uplink {
     pub addresses: BTreeSet<Ipv4Addr>,
     /// Subnets of the interface's addresses.
     pub subnets: BTreeSet<Ipv4Net>,
-    /// Whether this is a bridge, dummy or loopback interface, such as `docker0`. The addresses of such an interface may
-    /// also exist on other machines.
-    pub is_virtual: bool,
     /// Whether packets on the interface have no Ethernet header, as on a VPN interface.
     pub is_raw_ip: bool,
 }
@@ -85,6 +83,10 @@ pub struct HostInterfaces {
     pub uplinks: BTreeMap<String, Uplink>,
     /// Indexes of all interfaces by name.
     pub indexes: BTreeMap<String, u32>,
+    /// The addresses of `local` routes, with their interface indexes. They serve published ports, but not egress.
+    pub routed_addresses: BTreeMap<Ipv4Addr, u32>,
+    /// Index of the interface that has passed the XDP self-test.
+    pub xdp_tested: Option<u32>,
     /// Whether the node has any IPsec policy.
     pub has_ipsec: bool,
     /// Overlay MTU for each peer whose path MTU is lower than the uplink's MTU.
@@ -183,6 +185,11 @@ impl DesiredMaps {
             tunnel_mtu: uplink.map_or(0, |uplink| overlay_mtu(uplink.mtu)).into(),
             flags: if state.node.ingress_reply == IngressReply::Direct { REPLY_DIRECT } else { 0 }
                 | if interfaces.has_ipsec { HOST_TUNNELS } else { 0 }
+                | if uplink.is_some_and(|it| interfaces.xdp_tested == Some(it.ifindex)) {
+                    XDP_TESTED
+                } else {
+                    0
+                }
                 | if state.node.block_metadata { BLOCK_METADATA } else { 0 }
                 | if state.node.encryption >= Encryption::Sent { ENCRYPTED } else { 0 }
                 | if state.node.encryption == Encryption::Required { REFUSE_PLAINTEXT } else { 0 },
@@ -217,13 +224,13 @@ impl DesiredMaps {
             if let Some(source) = uplink.source(data_path_addr) {
                 self.entries.insert(MapKey::EgressSource(uplink.ifindex), MapValue::EgressSource(source));
             }
-            for address in &uplink.addresses {
-                // Behind NAT, this node's address can be the number of a node at another site.
-                let is_shared = if *address == data_path_addr {
-                    state.peers.contains(&(*address).into())
-                } else {
-                    uplink.is_virtual
-                };
+            let routed = interfaces.routed_addresses.iter().filter_map(|(address, index)| {
+                (*index == uplink.ifindex && interfaces.uplink_of(*address).is_none()).then_some(address)
+            });
+            for address in uplink.addresses.iter().chain(routed) {
+                // Any address but the data path address can be a floating address. Behind NAT, even that address can
+                // be the number of a node at another site.
+                let is_shared = *address != data_path_addr || state.peers.contains(&(*address).into());
                 let flags = if is_shared { SHARED } else { 0 };
                 let entry = NodeAddress { ifindex: uplink.ifindex, mac: uplink.mac, flags };
                 self.entries.insert(MapKey::NodeAddress(*address), MapValue::NodeAddress(entry));

@@ -31,7 +31,6 @@ impl Model {
             mtu: 1500,
             addresses: BTreeSet::from([Ipv4Addr::new(192, 0, 2, 11)]),
             subnets: BTreeSet::from(["192.0.2.0/24".parse().unwrap()]),
-            is_virtual: false,
             is_raw_ip: false,
         };
         Self {

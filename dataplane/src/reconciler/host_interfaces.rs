@@ -51,13 +51,34 @@ impl Reconciler {
         if self.tunnel_mtus == before { Ok(()) } else { self.reconcile(None).await.map(drop) }
     }
 
+    /// Reconciles the dataplane if the addresses of the node's `local` routes have changed.
+    pub async fn follow_local_routes(&mut self) -> Result<(), ApplyErrors> {
+        let Some(known) = &mut self.cached_interfaces else { return Ok(()) };
+        let found = uplinks::routed_addresses(self.devices.netlink()).await.map_err(DataplaneError::from)?;
+        if found == known.routed_addresses {
+            return Ok(());
+        }
+        known.routed_addresses = found;
+        self.reconcile(None).await.map(drop)
+    }
+
+    /// Lets the XDP program forward packets, after the interface `ifindex` has passed the self-test.
+    pub async fn enable_xdp(&mut self, ifindex: u32) -> Result<(), ApplyErrors> {
+        if self.xdp_uplink != Some(ifindex) {
+            return Ok(());
+        }
+        let tested = self.xdp_status.borrow().clone().map(|status| XdpStatus { is_tested: true, ..status });
+        self.xdp_status.send_replace(tested);
+        self.reconcile(None).await.map(drop)
+    }
+
     /// Detaches the XDP program and keeps it disabled until meshd restarts.
     pub fn disable_xdp(&mut self, reason: &str) {
         let Some((name, uplink)) = self.tunnel_uplink.clone() else { return };
         tracing::warn!(uplink = name, reason, "disabling XDP; the tc programs forward all traffic");
         self.xdp = XdpMode::Off;
         self.programs.configure_xdp(self.xdp, (&name, uplink.ifindex));
-        self.xdp_status.send_replace(Some(XdpStatus { mode: self.xdp, reason: reason.to_owned() }));
+        self.xdp_status.send_replace(Some(XdpStatus::off(reason.to_owned())));
     }
 
     /// Records which uplink has this node's tunnel address (`data_path_addr`), or `None` if the host has IPsec
@@ -130,8 +151,11 @@ pub(super) async fn set_own_number(netlink: &Netlink, number: Option<IpAddr>) ->
 /// interfaces.
 async fn read_uplinks(netlink: &Netlink, node: &LocalNode) -> Result<HostInterfaces, DataplaneError> {
     set_own_number(netlink, node.assigned_number.filter(|it| *it == node.data_path_addr)).await?;
-    let mut interfaces =
-        HostInterfaces { has_ipsec: netlink.has_ipsec_policies(), ..HostInterfaces::default() };
+    let mut interfaces = HostInterfaces {
+        has_ipsec: netlink.has_ipsec_policies(),
+        routed_addresses: uplinks::routed_addresses(netlink).await?,
+        ..HostInterfaces::default()
+    };
     for name in &node.uplinks {
         let Some(link) = netlink.find_link(name).await? else { continue };
         let uplink = uplinks::read(netlink, &link, node.data_path_addr).await?;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use ipnet::{IpNet, Ipv4Net};
@@ -65,6 +65,7 @@ impl Describer {
 
     /// Returns the current description of this node. Blocks while reading `/proc`.
     pub fn describe(&self) -> NodeDescription {
+        let engine = Box::new(self.engine());
         NodeDescription {
             hostname: hostname(),
             os: std::env::consts::OS.to_owned(),
@@ -73,11 +74,11 @@ impl Describer {
             generic: self.generic.clone(),
             versions: VersionRange::SUPPORTED,
             engine_version: env!("CARGO_PKG_VERSION").to_owned(),
-            engine: Box::new(self.engine()),
             routes: routes(&read("/proc/net/route")),
             listening: listening::now(),
             volumes: None,
-            addresses: addresses(),
+            addresses: addresses(&engine.published_on),
+            engine,
         }
     }
 }
@@ -91,11 +92,13 @@ pub fn hostname() -> String {
     gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
-/// Returns the IPv4 addresses at which other machines may reach this node, in ascending order.
-fn addresses() -> Vec<Ipv4Addr> {
+/// Returns the IPv4 addresses at which other machines may reach this node, in ascending order. `published_on` adds the
+/// addresses that the node has only as routes.
+fn addresses(published_on: &[IpAddr]) -> Vec<Ipv4Addr> {
     let all = getifaddrs().inspect_err(|error| tracing::warn!(%error, "cannot list the node's addresses"));
     let ipv4 = all.into_iter().flatten().filter_map(|it| Some(it.address?.as_sockaddr_in()?.ip()));
     let found: BTreeSet<_> = ipv4
+        .chain(published_on.iter().filter_map(|it| if let IpAddr::V4(it) = it { Some(*it) } else { None }))
         .filter(|it| !it.is_loopback() && !it.is_link_local() && !is_assigned_number((*it).into()))
         .collect();
     found.into_iter().collect()
