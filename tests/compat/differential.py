@@ -33,7 +33,7 @@ PLACEHOLDERS = [
     (r"SWM(TKN|KEY)-1-\S+", "TOKEN"),
     (r"\b([0-9a-f]{64}|[0-9a-z]{25})\b", "ID"),
     (r"\d{4}-\d\d-\d\dT[\d:.]+(Z|[+-]\d\d:\d\d)", "TIME"),
-    (r"\b10\.0\.\d+\.\d+|192\.0\.2\.1[12]", "ADDRESS"),
+    (r"\b10\.(?:0|248)\.\d+\.\d+|192\.0\.2\.1[12]", "ADDRESS"),
     (r"\bn[12]\b", "NODE"),
     (r"^Up (Less than a|About a|\d+) (second|minute)s?", "Up DURATION"),
     # Swarm wraps its own messages in those of gRPC.

@@ -68,3 +68,40 @@ fn ports_are_published_with_loopback_advertise_address() {
     from_guest(&lab, "198.51.100.1:8080".parse().unwrap()).unwrap();
     lab.inside(Machine::Node(node_name(1)), || whoami("127.0.0.1:8080".parse().unwrap())).unwrap();
 }
+
+/// Compares `explain` with real connections from a cloud network's first subnets, and from each subnet of the backend.
+#[test]
+#[ignore = "slow"]
+fn hidden_clients_are_rare_and_explained() {
+    let lab = Lab::up("overlap", 1);
+    run(&lab, "n1", "ip route replace default via 192.0.2.200");
+    lab.must("swarm update --gateway-subnet 172.29.0.0/21");
+    assert!(lab.must("info").contains("Gateway Subnet: 172.29.0.0/21"));
+    lab.must("network create -d overlay app");
+    lab.must("network create -d overlay unused");
+    lab.must("service create --name web --network app -p 8080:80 -l mesh.http=web.test:80 mesh/whoami:1");
+    for (client, is_served, overlap) in [
+        ("10.0.0.2", true, None),
+        ("10.0.1.77", true, None),
+        ("10.248.2.77", true, None),
+        ("10.248.0.77", true, Some("10.248.0.0/24 of network ingress")),
+        ("10.248.0.255", false, Some("10.248.0.0/24 of network ingress")),
+        ("10.248.1.77", false, Some("10.248.1.0/24 of network app")),
+        ("172.29.5.77", false, Some("172.29.0.0/21 of the gateway")),
+    ] {
+        run(&lab, "client", &format!("ip address add {client}/32 dev lo"));
+        let seconds = if is_served { 30 } else { 1 };
+        let curl = format!("curl -fsm {seconds} --noproxy '*' --interface {client} 192.0.2.11:8080");
+        assert_eq!(lab.lab(&["exec", "client", "--", "sh", "-c", &curl]).code == 0, is_served, "{client}");
+        let inbound = lab.ctl(&["explain", client, "web:8080"]);
+        let outbound = lab.ctl(&["explain", "web", &format!("{client}:80")]);
+        for (output, works) in [(inbound, is_served), (outbound, overlap.is_none())] {
+            assert_eq!(output.code == 0, works, "{output:?}");
+            assert_eq!(
+                output.stdout.contains(overlap.unwrap_or("overlaps")),
+                overlap.is_some(),
+                "{output:?}"
+            );
+        }
+    }
+}

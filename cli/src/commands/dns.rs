@@ -16,7 +16,7 @@ pub enum Verb {
     #[command(
         after_help = "The task's /etc/hosts file and custom search domains are not applied, so specify the full \
              name.\n\nExamples:\n  meshctl dns query web\n  meshctl dns query --from app.1 tasks.web\n  \
-             meshctl dns query 10.0.1.2\n  meshctl dns query -t SRV web"
+             meshctl dns query 10.248.1.2\n  meshctl dns query -t SRV web"
     )]
     Query(QueryArgs),
     /// Show how many DNS queries the node has answered, in the kernel and in its DNS server

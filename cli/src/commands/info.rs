@@ -3,7 +3,7 @@
 use clap::Args;
 use mesh_api::engine::swarm::{Swarm, SwarmSpec};
 use mesh_api::engine::system::{MapUsage, SwarmInfo, SystemInfo};
-use mesh_api::label::{ClusterValues, Parsed};
+use mesh_api::label::{ClusterValues, GATEWAY_SUBNET, Parsed};
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -105,6 +105,7 @@ fn settings(cluster: &Swarm) -> Vec<String> {
     vec![
         format!(" Default Address Pool: {}", cluster.default_addr_pool.join("  ")),
         format!(" SubnetSize: {}", cluster.subnet_size),
+        format!(" Gateway Subnet: {}", spec.labels.get(GATEWAY_SUBNET).map_or("none", String::as_str)),
         format!(" Data Path Port: {}", cluster.data_path_port),
         format!(" Encryption: {}", cluster.encryption.stage),
         " Orchestration:".to_owned(),

@@ -26,7 +26,7 @@ use crate::output::template::formatted;
 #[derive(Debug, Subcommand)]
 pub enum Verb {
     /// Initialize a swarm
-    Init(init::InitArgs),
+    Init(Box<init::InitArgs>),
     /// Join a swarm as a worker or manager
     Join(join::JoinArgs),
     /// Manage join tokens

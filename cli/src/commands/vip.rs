@@ -22,7 +22,7 @@ pub enum Verb {
     )]
     Ls(ListArgs),
     /// Display detailed information on virtual IPs and published ports, with the traffic of each backend
-    #[command(after_help = "Examples:\n  meshctl vip inspect web\n  meshctl vip inspect 10.0.1.2")]
+    #[command(after_help = "Examples:\n  meshctl vip inspect web\n  meshctl vip inspect 10.248.1.2")]
     Inspect {
         /// Service names, virtual IPs or published port numbers
         #[arg(required = true, value_name = "NAME")]

@@ -19,5 +19,5 @@ pub(crate) use address::{address_count, next_address};
 pub(crate) use allocator::Allocator;
 use port::published_ports;
 pub(crate) use service_endpoint::service_endpoint;
-pub(crate) use subnet::{choose_subnet, next_vni, overlap, specific_routes};
+pub(crate) use subnet::{choose_gateway_subnet, choose_subnet, next_vni, overlap, specific_routes};
 use task_endpoints::{AddressError, task_endpoints, task_networks};

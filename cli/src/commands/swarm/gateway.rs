@@ -19,12 +19,19 @@ pub struct GatewayFlags {
     /// no constraint
     #[arg(long = "gateway-constraint", value_name = "CONSTRAINT")]
     constraint: Option<String>,
+    /// Subnet in which the gateways reach tasks, from /8 to /21. It cannot change after the first route [default for a new
+    /// swarm: a free /18, normally 10.255.192.0/18]
+    #[arg(long = "gateway-subnet", value_name = "CIDR")]
+    subnet: Option<String>,
     /// Comma-separated addresses and subnets of the proxies that may report a client's address, or 'none'
     #[arg(long = "gateway-trusted-proxies", value_name = "LIST")]
     trusted_proxies: Option<String>,
     /// Expect a PROXY protocol header from the trusted proxies, instead of X-Forwarded-For
     #[arg(long = "gateway-proxy-protocol", value_name = "MODE", value_parser = ["on", "off"])]
     proxy_protocol: Option<String>,
+    /// Port on which every node serves /.well-known/mesh/ready to load balancers, such as 8099, or 'none'
+    #[arg(long, value_name = "PORT")]
+    readiness_port: Option<String>,
 }
 
 impl GatewayFlags {
@@ -37,8 +44,10 @@ impl GatewayFlags {
                 label::GATEWAY_CONSTRAINT,
                 self.constraint.clone().map(|it| if it.is_empty() { "none".to_owned() } else { it }),
             ),
+            (label::GATEWAY_SUBNET, self.subnet.clone()),
             (label::GATEWAY_TRUSTED_PROXIES, self.trusted_proxies.clone()),
             (label::GATEWAY_PROXY_PROTOCOL, self.proxy_protocol.clone()),
+            (label::READINESS_PORT, self.readiness_port.clone()),
         ];
         labels.extend(values.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))));
     }

@@ -15,7 +15,7 @@ use crate::output::text::plural;
 /// Arguments of `meshctl swarm init`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl swarm init\n  meshctl swarm init --advertise-addr 192.0.2.11 --default-addr-pool 10.64.0.0/12\n  meshctl swarm init --autolock --cert-expiry 720h\n  meshctl swarm init --encryption on\n  meshctl swarm init --force-new-cluster --dry-run"
+    after_help = "Examples:\n  meshctl swarm init\n  meshctl swarm init --advertise-addr 192.0.2.11 --default-addr-pool 10.64.0.0/12\n  meshctl swarm init --gateway-subnet 172.29.0.0/18\n  meshctl swarm init --autolock --cert-expiry 720h\n  meshctl swarm init --encryption on\n  meshctl swarm init --force-new-cluster --dry-run"
 )]
 pub struct InitArgs {
     #[arg(help = "Advertised address (format: <ip|interface>[:port])")]
@@ -30,7 +30,8 @@ pub struct InitArgs {
     /// Port number to use for data path traffic (1024 - 49151) [default: 4789]
     #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
     data_path_port: u32,
-    /// Default address pool for overlay networks, in CIDR format (can be repeated)
+    /// Default address pool for overlay networks, in CIDR format (can be repeated) [default: 10.0.0.0/8, starting at
+    /// 10.248.0.0]
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     default_addr_pool: Vec<String>,
     /// Default address pool subnet mask length

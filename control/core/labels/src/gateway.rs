@@ -31,6 +31,15 @@ crate::labels!(GatewayValues for Cluster {
         if_invalid: Some(String::new()) => "no node",
     }
 
+    /// Reserves the subnet in which the gateways reach tasks. It cannot change after the cluster's first route.
+    /// `--gateway-subnet` sets this label.
+    GATEWAY_SUBNET = "mesh.gateway.subnet" => subnet: Option<IpNet> {
+        since: 4,
+        parse: subnet => "An IPv4 subnet from /8 to /21",
+        default: None => "`swarm init` sets a free /18, normally `10.255.192.0/18`",
+        if_invalid: None => "no subnet",
+    }
+
     /// Lists the proxies in front of the gateway that may report a client's address. `--gateway-trusted-proxies` sets
     /// this label.
     GATEWAY_TRUSTED_PROXIES = "mesh.gateway.trusted-proxies" => trusted_proxies: Vec<IpNet> {
@@ -48,6 +57,14 @@ crate::labels!(GatewayValues for Cluster {
         default: false => "`off`",
         if_invalid: true => "`on`",
     }
+
+    /// Serves the readiness URL on this port of every node, even without routes. `--readiness-port` sets this label.
+    READINESS_PORT = "mesh.readiness-port" => readiness_port: Option<u16> {
+        since: 4,
+        parse: |value| (value.text != "none").then(|| port(value)).transpose() => "`none`, or a TCP port",
+        default: None => "`none`",
+        if_invalid: None => "`none`",
+    }
 });
 
 impl GatewayValues {
@@ -59,4 +76,11 @@ impl GatewayValues {
 
 fn port(value: Value) -> Result<u16, ValueError> {
     value.parse_as("port", "a number from 1 to 65535", route::port)
+}
+
+/// Parses a subnet that has addresses for tasks after its first /22, which belongs to the gateways.
+fn subnet(value: Value) -> Result<Option<IpNet>, ValueError> {
+    value.parse_as("subnet", "an IPv4 subnet from /8 to /21, such as 172.29.0.0/18", |text| {
+        text.parse().ok().filter(|it: &IpNet| (8..=21).contains(&it.prefix_len())).map(Some)
+    })
 }

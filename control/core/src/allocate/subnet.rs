@@ -1,10 +1,11 @@
 //! Allocation of subnets from the cluster's address pool, and of VNIs.
 
-use std::net::Ipv4Addr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
 
-use crate::object::{NodeDescription, VNI_MAX, VNI_MIN, Vni};
+use crate::object::{Node, NodeDescription, VNI_MAX, VNI_MIN, Vni};
 use crate::refusal::Refusal;
 use crate::spec::ClusterSpec;
 use crate::store::Store;
@@ -16,20 +17,86 @@ use crate::store::Store;
 /// split a default route.
 const ROUTE_PREFIX_LEN_MIN: u8 = 8;
 
-/// Returns the first subnet in the pool that overlaps neither an existing network nor a node's routes.
-///
-/// If every unused subnet overlaps a route, the routes are ignored, so that one node cannot block network creation.
-/// Fails if existing networks fill the pool.
+/// The part of a pool that is used first. Cloud networks, VPNs and Kubernetes usually take their ranges from below it.
+/// The default pool remains 10.0.0.0/8, which Swarm's clients expect.
+const RARELY_USED: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(10, 248, 0, 0), 13));
+
+/// Assumed prefix length of the network around a node. A cloud network is usually a /16, and a node reaches the other
+/// subnets of that network through its default route.
+const SITE_PREFIX_LEN: u8 = 16;
+
+/// Prefix length of the gateway's subnet. A routed task cannot reach outside hosts in it, so it is no larger than needed.
+const GATEWAY_PREFIX_LEN: u8 = 18;
+
+/// The ranges of RFC 1918. Many applications trust the forwarding headers of proxies in these ranges by default.
+const PRIVATE: [Ipv4Net; 3] = [
+    Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8),
+    Ipv4Net::new_assert(Ipv4Addr::new(172, 16, 0, 0), 12),
+    Ipv4Net::new_assert(Ipv4Addr::new(192, 168, 0, 0), 16),
+];
+
+/// Returns the first subnet in the pool that overlaps neither `networks` nor the gateway's subnet, and that
+/// [avoids the nodes](avoiding_nodes). Fails if the pool is full.
 pub(crate) fn choose_subnet(
     spec: &ClusterSpec,
     networks: impl Iterator<Item = IpNet>,
-    nodes: &[&NodeDescription],
+    nodes: &[&Node],
 ) -> Result<IpNet, Refusal> {
-    let networks: Vec<IpNet> = networks.collect();
-    let routes = nodes.iter().flat_map(|node| specific_routes(node)).copied();
-    let free = |taken| first_free_subnet(&spec.default_address_pool, spec.subnet_prefix_len, taken);
-    let clear_of_all = free(networks.iter().copied().chain(routes).collect());
-    clear_of_all.or_else(|| free(networks)).map(IpNet::V4).ok_or(Refusal::PoolExhausted)
+    let used: Vec<_> = networks.chain(spec.labels.parsed().gateway.subnet).collect();
+    let pools = spec.default_address_pool.iter();
+    let pools: Vec<_> = pools
+        .flat_map(|pool| pool.contains(&RARELY_USED).then_some(RARELY_USED).into_iter().chain([*pool]))
+        .collect();
+    avoiding_nodes(nodes, &used, |taken| {
+        first_free_subnet(&pools, spec.subnet_prefix_len, taken).map(IpNet::V4)
+    })
+}
+
+/// Returns the gateway's subnet for a new cluster: the last free subnet of the large private pools, or else of the
+/// private ranges.
+pub(crate) fn choose_gateway_subnet(
+    spec: &ClusterSpec,
+    ingress: IpNet,
+    node: &Node,
+) -> Result<IpNet, Refusal> {
+    let private = PRIVATE.map(IpNet::V4);
+    let pools = spec.default_address_pool.iter();
+    let candidates: Vec<IpNet> = pools
+        .filter(|pool| pool.prefix_len() <= 16 && private.iter().any(|it| it.contains(*pool)))
+        .chain(&private)
+        .filter_map(|pool| pool.subnets(GATEWAY_PREFIX_LEN).ok())
+        .flat_map(|subnets| subnets.collect::<Vec<_>>().into_iter().rev())
+        .collect();
+    avoiding_nodes(&[node], &[ingress], |taken| {
+        candidates.iter().copied().find(|subnet| !taken.iter().any(|it| overlap(it, subnet)))
+    })
+}
+
+/// Calls `find` with the ranges that a new subnet should not overlap: `used`, the nodes' routes and addresses, and the
+/// /16 around each address.
+///
+/// While `find` returns `None`, the largest of the nodes' ranges are dropped. A route to 10.0.0.0/8 therefore neither
+/// blocks allocation nor exposes the node's own subnet. Fails if `used` leaves no subnet.
+fn avoiding_nodes(
+    nodes: &[&Node],
+    used: &[IpNet],
+    find: impl Fn(Vec<IpNet>) -> Option<IpNet>,
+) -> Result<IpNet, Refusal> {
+    let mut ranges = BTreeSet::new();
+    for Node { description, status, .. } in nodes {
+        ranges.extend(specific_routes(description).copied());
+        let reported = description.addresses.iter().copied().map(IpAddr::V4);
+        for address in reported.chain([status.addr, status.data_path_addr]) {
+            ranges.extend([address.into(), IpNet::new_assert(address, SITE_PREFIX_LEN).trunc()]);
+        }
+    }
+    loop {
+        if let Some(subnet) = find(ranges.iter().chain(used).copied().collect()) {
+            return Ok(subnet);
+        }
+        let shortest = ranges.iter().map(IpNet::prefix_len).min().ok_or(Refusal::PoolExhausted)?;
+        ranges.retain(|range| range.prefix_len() > shortest);
+    }
 }
 
 /// Returns the node's routes, excluding default routes and others with a prefix shorter than /8.

@@ -50,23 +50,47 @@ fn subnet_allocation_avoids_existing_networks_and_node_routes() {
     // Give the node four routes. Subnet allocation must avoid the last two, which overlap the address pool. The default
     // route and 172.16.0.0/12 do not affect allocation.
     let routes: [IpNet; 4] =
-        ["0.0.0.0/0", "172.16.0.0/12", "10.0.0.0/23", "10.0.3.128/25"].map(|net| net.parse().unwrap());
+        ["0.0.0.0/0", "172.16.0.0/12", "10.248.0.0/23", "10.248.3.128/25"].map(|net| net.parse().unwrap());
     init.node.description.routes = routes.to_vec();
     let mut cluster = VirtualCluster::with(init, 1, 1);
-    assert_eq!(cluster.store.ingress_network().unwrap().subnet.to_string(), "10.0.2.0/24");
+    assert_eq!(cluster.store.ingress_network().unwrap().subnet.to_string(), "10.248.2.0/24");
     let mut second = join_request(2);
-    second.description.routes = vec!["10.0.5.0/24".parse().unwrap()];
+    second.description.routes = vec!["10.248.5.0/24".parse().unwrap()];
     cluster.join(second).unwrap();
     let mut names = (0..).map(|number| format!("net{number}"));
     let mut next = |cluster: &mut VirtualCluster| {
         let id = cluster.create_network(network_spec(&names.next().unwrap())).unwrap();
         subnet(cluster, id)
     };
-    assert_eq!(next(&mut cluster), "10.0.4.0/24");
-    assert_eq!(next(&mut cluster), "10.0.6.0/24");
-    cluster.create_network(in_subnet("wide", "10.0.7.0/24")).unwrap();
-    cluster.create_network(in_subnet("wider", "10.0.8.0/21")).unwrap();
-    assert_eq!(next(&mut cluster), "10.0.16.0/24");
+    assert_eq!(next(&mut cluster), "10.248.4.0/24");
+    assert_eq!(next(&mut cluster), "10.248.6.0/24");
+    cluster.create_network(in_subnet("wide", "10.248.7.0/24")).unwrap();
+    cluster.create_network(in_subnet("wider", "10.248.8.0/21")).unwrap();
+    assert_eq!(next(&mut cluster), "10.248.16.0/24");
+}
+
+#[test]
+fn subnets_avoid_surroundings_of_nodes() {
+    for (pool, route, expected) in [
+        ("10.0.0.0/8", "10.248.0.0/23", ["10.249.0.0/24", "10.250.0.0/24"]),
+        ("10.0.0.0/8", "10.0.0.0/8", ["10.249.0.0/24", "10.250.0.0/24"]),
+        ("10.248.0.0/16", "10.248.0.0/23", ["10.248.2.0/24", "10.248.3.0/24"]),
+        ("10.248.0.0/16", "10.248.0.0/16", ["10.248.1.0/24", "10.248.2.0/24"]),
+        ("10.0.0.0/8", "10.128.0.0/9", ["10.0.0.0/24", "10.0.1.0/24"]),
+    ] {
+        let mut init = init_request();
+        init.spec.default_address_pool = vec![pool.parse().unwrap()];
+        init.node.data_path_addr = [10, 248, 0, 11].into();
+        init.node.description.routes = vec![route.parse().unwrap()];
+        let mut cluster = VirtualCluster::with(init, 1, 1);
+        let mut second = join_request(2);
+        second.description.addresses = vec![[10, 249, 200, 7].into()];
+        cluster.join(second).unwrap();
+        cluster.run_for(SETTLE_TIME);
+        let ingress = cluster.store.ingress_network().unwrap().id;
+        let app = cluster.create_network(network_spec("app")).unwrap();
+        assert_eq!([ingress, app].map(|id| subnet(&cluster, id)), expected, "{pool} {route}");
+    }
 }
 
 #[test]
@@ -100,7 +124,7 @@ fn explicit_subnet_may_overlap_host_route_but_cannot_contain_address_of_node() {
             "{message}"
         );
     }
-    assert_eq!((warning("three", "10.0.0.0/24"), warning("four", "10.0.0.0/24")), (None, None));
+    assert_eq!((warning("three", "10.248.0.0/24"), warning("four", "10.248.0.0/24")), (None, None));
     let addr = cluster.store.nodes().next().unwrap().status.data_path_addr;
     let around = IpNet::new(addr, 24).unwrap().trunc().to_string();
     let refusal = cluster.create_network(in_subnet("five", &around)).unwrap_err().to_string();
@@ -112,9 +136,9 @@ fn explicit_subnet_may_overlap_host_route_but_cannot_contain_address_of_node() {
 #[test]
 fn network_can_be_created_even_if_host_routes_cover_address_pool() {
     for (routes, expected) in [
-        (&["0.0.0.0/1", "128.0.0.0/1"][..], "10.0.1.0/24"),
-        (&["10.0.0.0/8"], "10.0.1.0/24"),
-        (&["10.0.1.0/24"], "10.0.2.0/24"),
+        (&["0.0.0.0/1", "128.0.0.0/1"][..], "10.248.1.0/24"),
+        (&["10.0.0.0/8"], "10.248.1.0/24"),
+        (&["10.248.1.0/24"], "10.248.2.0/24"),
     ] {
         let mut cluster = VirtualCluster::new(2, 1);
         let worker = crate::id::NodeId::from_bits(2);
@@ -129,7 +153,7 @@ fn network_can_be_created_even_if_host_routes_cover_address_pool() {
         let gone = crate::command::remove_network(&cluster.store, one, cluster.now).unwrap();
         cluster.commit(&gone).unwrap();
         let three = cluster.create_network(network_spec("three")).unwrap();
-        assert_eq!(subnet(&cluster, three), "10.0.1.0/24", "the routes of a down node are ignored");
+        assert_eq!(subnet(&cluster, three), "10.248.1.0/24", "the routes of a down node are ignored");
     }
 }
 
@@ -243,7 +267,7 @@ fn task_that_publishes_a_port_has_ingress_as_its_first_network() {
     let task = cluster.live(service)[0].clone();
     let networks: Vec<_> = task.endpoints.iter().map(|endpoint| endpoint.network).collect();
     assert_eq!(networks, [cluster.store.ingress_network().unwrap().id, net]);
-    assert_eq!(task.endpoints[0].address.to_string(), "10.0.0.2");
+    assert_eq!(task.endpoints[0].address.to_string(), "10.248.0.2");
     let vips: Vec<_> = cluster.store.service(service).unwrap().endpoint.vips.keys().copied().collect();
     assert_eq!(vips, [net], "a service has no VIP in the ingress network");
 }

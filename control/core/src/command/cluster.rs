@@ -2,13 +2,14 @@
 
 use super::node::{JoinNode, new_node};
 use super::{find, network, tunnel, validate};
+use crate::allocate::choose_gateway_subnet;
 use crate::encryption::{Reason, Stage};
 use crate::id::{ClusterId, Entropy};
 use crate::label::{
     ACME_DIRECTORY, ACME_DNS_SECRET, ACME_EMAIL, ACME_ROOT, BLOCK_METADATA, DEFAULT_POLICY, Declared,
-    ENCRYPTION, GatewayValues,
+    ENCRYPTION, GATEWAY_SUBNET, GatewayValues,
 };
-use crate::object::{Cluster, Meta, NodeState, VNI_MIN};
+use crate::object::{Cluster, Meta, Node, NodeState, VNI_MIN};
 use crate::refusal::Refusal;
 use crate::secret::SecretString;
 use crate::spec::ClusterSpec;
@@ -52,8 +53,8 @@ pub struct UpdateCluster {
     pub unlock_key: Option<SecretString>,
 }
 
-/// Builds the transaction that creates the cluster, its first node and the ingress network.
-/// Unless the spec decides, encryption is on if the node's addresses give a [`Reason`].
+/// Builds the transaction that creates the cluster, its first node and the ingress network, and reserves the gateway's
+/// subnet. Unless the spec decides, encryption is on if the node's addresses give a [`Reason`].
 ///
 /// Fails if `store` already contains a cluster or the request is invalid.
 pub fn init_cluster(
@@ -70,6 +71,7 @@ pub fn init_cluster(
     let version = request.node.description.versions.max;
     validate::declared(&request.spec.labels, version)?;
     crate::routes::check_settings(store, &request.spec.labels.parsed().gateway)?;
+    let description = request.node.description.clone();
     let mut node = new_node(request.node, version)?;
     let (labels, data_path_addr) = (&mut request.spec.labels, node.status.data_path_addr);
     if !labels.contains_key(ENCRYPTION) && Reason::of(node.status.addr, data_path_addr).is_some() {
@@ -77,7 +79,15 @@ pub fn init_cluster(
     }
     let encryption = if labels.parsed().encryption { Stage::On } else { Stage::Off };
     tunnel::number_first_manager(store, &mut node, encryption)?;
-    let ingress = network::ingress(&request.spec, &node.description, entropy)?;
+    // The subnets must avoid the interface addresses, which the stored node lacks until its first session.
+    let host = Node { description, ..node.clone() };
+    let ingress = network::ingress(&request.spec, &host, entropy)?;
+    if let Some(subnet) = request.spec.labels.parsed().gateway.subnet {
+        network::check_gateway_subnet(store, std::iter::once(&node), subnet)?;
+    } else {
+        let subnet = choose_gateway_subnet(&request.spec, ingress.subnet, &host)?;
+        request.spec.labels.extend([(GATEWAY_SUBNET.to_owned(), subnet.to_string())]);
+    }
     let cluster = Cluster {
         id: request.id,
         meta: Meta::default(),
@@ -126,6 +136,11 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
         validate::declared(&spec.labels, cluster.version)?;
         crate::routes::check_settings(store, &spec.labels.parsed().gateway)?;
         check_immutable_settings(&cluster.spec, &spec)?;
+        if let Some(subnet) = spec.labels.parsed().gateway.subnet
+            && cluster.spec.labels.parsed().gateway.subnet != Some(subnet)
+        {
+            network::check_gateway_subnet(store, network::present_nodes(store), subnet)?;
+        }
         if store.wants_encryption()
             && !spec.labels.parsed().encryption
             && let nodes @ [_, ..] = &store.tunnel_only_nodes()[..]

@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 use std::str::FromStr;
-use std::sync::Arc;
 
 use ipnet::IpNet;
 
@@ -10,7 +9,7 @@ use super::{find, validate};
 use crate::allocate;
 use crate::id::{Entropy, NetworkId};
 use crate::name::Name;
-use crate::object::{Meta, Network, Node, NodeDescription, VNI_MIN, Vni};
+use crate::object::{Meta, Network, Node, VNI_MIN, Vni};
 use crate::refusal::Refusal;
 use crate::spec::{ClusterSpec, IpRange, Labels, NetworkSpec};
 use crate::store::{Expect, Key, LookupError, ObjectKind, Store, Transaction, Write};
@@ -43,9 +42,9 @@ pub fn create_network(
         return Err(Refusal::IngressPresent { name: present.spec.name.to_string() });
     }
     let subnet = if let Some(subnet) = spec.subnet {
-        check_excludes_node_addresses(store, subnet)?
+        check_excludes_node_addresses(present_nodes(store), subnet)?
     } else {
-        let nodes: Vec<_> = present_nodes(store).map(|node| &node.description).collect();
+        let nodes: Vec<_> = present_nodes(store).collect();
         allocate::choose_subnet(&cluster.spec, store.subnets(), &nodes)?
     };
     let network = new_network(spec, subnet, allocate::next_vni(store)?, entropy)?;
@@ -81,18 +80,40 @@ pub fn subnet_warning(store: &Store, id: NetworkId) -> Option<String> {
 }
 
 /// Returns the nodes that are not down and have not left. Only their routes and addresses restrict new subnets.
-fn present_nodes(store: &Store) -> impl Iterator<Item = &Arc<Node>> {
-    store.nodes().filter(|node| !node.status.state.is_down_or_left())
+pub(super) fn present_nodes(store: &Store) -> impl Iterator<Item = &Node> {
+    store.nodes().map(AsRef::<Node>::as_ref).filter(|node| !node.status.state.is_down_or_left())
 }
 
 /// Fails if `subnet` contains a node's address, because tasks would then treat that address as part of the overlay.
-fn check_excludes_node_addresses(store: &Store, subnet: IpNet) -> Result<IpNet, Refusal> {
-    let held = |node: &Arc<Node>| {
+fn check_excludes_node_addresses<'a>(
+    mut nodes: impl Iterator<Item = &'a Node>,
+    subnet: IpNet,
+) -> Result<IpNet, Refusal> {
+    let held = |node: &Node| {
         let addrs = [node.status.addr, node.status.data_path_addr];
         let addr = addrs.into_iter().find(|addr| subnet.contains(addr))?;
         Some(Refusal::SubnetOnNode { subnet, addr, hostname: node.description.hostname.clone() })
     };
-    present_nodes(store).find_map(held).map_or(Ok(subnet), Err)
+    nodes.find_map(held).map_or(Ok(subnet), Err)
+}
+
+/// Fails unless `subnet` can become the gateway's subnet. It must be valid for a network and overlap no network, and the
+/// cluster must never have had a route.
+pub(super) fn check_gateway_subnet<'a>(
+    store: &Store,
+    nodes: impl Iterator<Item = &'a Node>,
+    subnet: IpNet,
+) -> Result<(), Refusal> {
+    let invalid = |reason| Err(Refusal::invalid("gateway subnet", reason));
+    if store.gateway_network().is_some() || store.has_gateway() {
+        return invalid("can only be changed before the cluster's first route".to_owned());
+    }
+    check_subnet(&subnet)?;
+    check_excludes_node_addresses(nodes, subnet)?;
+    match store.subnets().find(|taken| allocate::overlap(taken, &subnet)) {
+        Some(taken) => invalid(format!("{subnet} overlaps the network {taken}; choose an unused range")),
+        None => Ok(()),
+    }
 }
 
 /// Builds the transaction that removes a network. Fails if a service uses the network, or if a task in the network
@@ -123,7 +144,7 @@ pub fn remove_network(store: &Store, id: NetworkId, now: Timestamp) -> Result<Tr
 /// Builds the ingress network of a new cluster. Fails if the address pool has no free subnet.
 pub(super) fn ingress(
     cluster: &ClusterSpec,
-    node: &NodeDescription,
+    node: &Node,
     entropy: &mut dyn Entropy,
 ) -> Result<Network, Refusal> {
     let name = Name::from_str(INGRESS_NAME).map_err(|error| Refusal::invalid("name", error.to_string()))?;

@@ -163,7 +163,7 @@ fn store_returns_conflict_and_is_unchanged_if_write_precondition_fails() {
         assert_eq!(expect_conflict(&store, vec![delete]), Conflict::Missing { key: gone });
     }
     assert_eq!(
-        expect_conflict(&store, vec![Write::update(task(&store, 9, 1, "10.0.1.9").into())]),
+        expect_conflict(&store, vec![Write::update(task(&store, 9, 1, "10.248.1.9").into())]),
         Conflict::Missing { key: gone }
     );
     for good in [Expect::Any, Expect::Version(4)] {
@@ -174,10 +174,10 @@ fn store_returns_conflict_and_is_unchanged_if_write_precondition_fails() {
 #[test]
 fn conflicting_write_aborts_whole_transaction() {
     let (store, _) = small_store();
-    let first = task(&store, 1, 1, "10.0.1.9");
-    let second = task(&store, 2, 2, "10.0.1.9");
+    let first = task(&store, 1, 1, "10.248.1.9");
+    let second = task(&store, 2, 2, "10.248.1.9");
     let conflict = expect_conflict(&store, vec![Write::create(first.into()), Write::create(second.into())]);
-    let address = UniqueValue::Address(net(&store).id, "10.0.1.9".parse().unwrap());
+    let address = UniqueValue::Address(net(&store).id, "10.248.1.9".parse().unwrap());
     let (key, owner) = (Key::Task(TaskId::from_bits(2)), Key::Task(TaskId::from_bits(1)));
     assert_eq!(conflict, Conflict::Taken { key, what: address, owner });
 }
@@ -185,9 +185,9 @@ fn conflicting_write_aborts_whole_transaction() {
 #[test]
 fn write_can_depend_on_earlier_write_in_same_transaction() {
     let (mut store, _) = small_store();
-    add_task(&mut store, 1, 1, "10.0.1.9");
+    add_task(&mut store, 1, 1, "10.248.1.9");
     let delete = Write::Delete { key: Key::Task(TaskId::from_bits(1)), expect: Expect::Any };
-    let take_over = Write::create(task(&store, 2, 2, "10.0.1.9").into());
+    let take_over = Write::create(task(&store, 2, 2, "10.248.1.9").into());
     let mut swapped = store.clone();
     apply(&mut swapped, vec![delete.clone(), take_over.clone()]).unwrap();
     assert_eq!(swapped.task_count(), 1);
@@ -198,7 +198,7 @@ fn write_can_depend_on_earlier_write_in_same_transaction() {
 fn objects_can_be_looked_up_by_service_slot_node_network_or_port() {
     let (mut store, _) = small_store();
     for (number, slot, node) in [(1_u32, 1, 1), (2, 1, 2), (3, 2, 1)] {
-        let mut task = task(&store, number.into(), number, &format!("10.0.1.{}", 100 + number));
+        let mut task = task(&store, number.into(), number, &format!("10.248.1.{}", 100 + number));
         (task.slot, task.node) = (slot, Some(NodeId::from_bits(node)));
         task.status.state = TaskState::Assigned;
         create(&mut store, task).unwrap();
@@ -214,7 +214,7 @@ fn objects_can_be_looked_up_by_service_slot_node_network_or_port() {
     assert_eq!(store.network_services(store.ingress_network().unwrap().id).count(), 1);
     let owners: Vec<_> =
         store.network_addresses(net(&store).id).map(|(address, _)| address.to_string()).collect();
-    assert_eq!(owners, ["10.0.1.1", "10.0.1.2", "10.0.1.101", "10.0.1.102", "10.0.1.103"]);
+    assert_eq!(owners, ["10.248.1.1", "10.248.1.2", "10.248.1.101", "10.248.1.102", "10.248.1.103"]);
     assert_eq!(store.ingress_port_owner(Port::new(8080).unwrap(), Protocol::Tcp).unwrap().id, service);
     assert!(store.ingress_port_owner(Port::new(8080).unwrap(), Protocol::Udp).is_none());
     for key in
@@ -229,7 +229,7 @@ fn objects_are_found_by_id_name_or_id_prefix() {
     let (mut store, _) = small_store();
     let base = |text: &str| format!("{text:0<25}").parse::<TaskId>().unwrap().bits();
     for (number, bits) in [(1, base("abc")), (2, base("abd")), (3, base("exy"))] {
-        add_task(&mut store, bits, number, &format!("10.0.1.{}", 100 + number));
+        add_task(&mut store, bits, number, &format!("10.248.1.{}", 100 + number));
     }
     let found = |text: &str| store.find_task(text).map(|task| task.id.bits());
     assert_eq!(found("abc"), Ok(base("abc")));
@@ -270,14 +270,14 @@ fn container_is_found_by_service_name_followed_by_slot_or_node() {
     // Create four tasks, given as (task ID, replica slot). Task 2 has no container yet. Task 4 has slot 0, like a task
     // of a global service.
     for (number, slot) in [(1_u32, 1), (2, 1), (3, 2), (4, 0)] {
-        let mut task = task(&store, number.into(), number, &format!("10.0.1.{}", 100 + number));
+        let mut task = task(&store, number.into(), number, &format!("10.248.1.{}", 100 + number));
         (task.slot, task.node, task.status.state) = (slot, Some(node), TaskState::Assigned);
         task.status.container = (number != 2).then(|| container(&number.to_string(), 7));
         create(&mut store, task).unwrap();
     }
     // Add a second task to replica slot 2, as a replacement for the running task 3. The new task's container is not
     // running yet, so looking up `web.2` must still return task 3.
-    let mut next = Task { slot: 2, ..task(&store, 5, 5, "10.0.1.105") };
+    let mut next = Task { slot: 2, ..task(&store, 5, 5, "10.248.1.105") };
     next.status.container = Some(container("5", 0));
     create(&mut store, next).unwrap();
     let found = |text: &str| store.find_container(text).map(|task| task.id.bits());
@@ -293,7 +293,7 @@ fn container_lookup_requires_unique_id_prefix() {
     let (mut store, _) = small_store();
     let base = |text: &str| format!("{text:0<25}").parse::<TaskId>().unwrap().bits();
     for (number, id, container_id) in [(1, "abc", "77"), (2, "d", "abd"), (3, "e", "78")] {
-        let mut task = task(&store, base(id), number, &format!("10.0.1.{}", 100 + number));
+        let mut task = task(&store, base(id), number, &format!("10.248.1.{}", 100 + number));
         task.status.container = Some(container(container_id, 7));
         create(&mut store, task).unwrap();
     }
@@ -311,7 +311,7 @@ fn container_lookup_requires_unique_id_prefix() {
 fn task_lookup_fails_if_prefix_is_greater_than_largest_possible_id() {
     assert_eq!(SessionId::from_bits(u128::MAX).to_string(), "f5lxx1zz5pnorynqglhzmsp33");
     let (mut store, _) = small_store();
-    add_task(&mut store, u128::MAX, 1, "10.0.1.9");
+    add_task(&mut store, u128::MAX, 1, "10.248.1.9");
     for text in ["f", "f5lxx1zz5pnorynqglhzmsp33", "f5lxx1zz"] {
         assert!(store.find_task(text).is_ok(), "{text}");
     }
@@ -331,7 +331,7 @@ fn random_writes(store: &Store, entropy: &mut Seeded) -> Vec<Write> {
             continue;
         }
         let endpoint = store.next_endpoint().0 + u32::try_from(entropy.below(2)).unwrap();
-        let mut object = task(store, number.into(), endpoint, &format!("10.0.1.{}", 10 + entropy.below(5)));
+        let mut object = task(store, number.into(), endpoint, &format!("10.248.1.{}", 10 + entropy.below(5)));
         if let Some(old) = store.task(object.id).filter(|_| entropy.below(3) > 0) {
             object.endpoints.clone_from(&old.endpoints);
         }
@@ -416,7 +416,7 @@ fn identical_task_specs_are_stored_only_once_in_memory() {
     let (mut store, _) = small_store();
     for number in 1..=2 {
         let made = Write::create(
-            task(&store, number, u32::try_from(number).unwrap(), &format!("10.0.1.{}", 8 + number)).into(),
+            task(&store, number, u32::try_from(number).unwrap(), &format!("10.248.1.{}", 8 + number)).into(),
         );
         let transaction = Transaction { at: AT, writes: vec![made] };
         // Encode and decode the transaction as the Raft log does. This gives each task its own copy of the spec, which

@@ -12,7 +12,7 @@ fn init_creates_first_node_and_ingress_network() {
     assert_eq!((ingress.spec.name.as_str(), ingress.vni), ("ingress", VNI_MIN));
     assert_eq!(
         (ingress.subnet.to_string(), ingress.gateway.to_string()),
-        ("10.0.0.0/24".into(), "10.0.0.1".into())
+        ("10.248.0.0/24".into(), "10.248.0.1".into())
     );
     let node = fixture.store.node(NodeId::from_bits(1)).unwrap();
     assert_eq!((node.spec.role, node.status.state), (Role::Manager, NodeState::Unknown));

@@ -29,12 +29,11 @@ fn service_with_invalid_network_attachments_is_rejected() {
     }
     fixture.service(joining("a", &[first])).unwrap();
     fixture.service(joining("b", &[second])).unwrap();
-    let over = fixture.network(in_subnet("over", "10.0.0.0/24")).unwrap();
+    let over = fixture.network(in_subnet("over", "10.248.0.0/24")).unwrap();
     fixture.service(joining("c", &[over])).unwrap();
     let mut spec = joining("d", &[over]);
     spec.endpoint.ports = vec![tcp(8080)];
-    let refusal =
-        "network ingress (10.0.0.0/24) and network over (10.0.0.0/24) overlap: a service cannot join both";
+    let refusal = "network ingress (10.248.0.0/24) and network over (10.248.0.0/24) overlap: a service cannot join both";
     assert_eq!(kind_and_message(fixture.service(spec)), (RefusalKind::FailedPrecondition, refusal.into()));
     let mut spec = joining("e", &[first]);
     spec.task.networks[0].aliases = vec!["no name".into()];

@@ -10,7 +10,8 @@ use crate::version::NeedsUpgrade;
 fn store_digest_covers_objects_versions_and_id_counters() {
     let (store, _) = small_store();
     let (mut forward, mut backward) = (store.clone(), store.clone());
-    let tasks: Vec<_> = (1..=5).map(|n| task(&store, n.into(), n, &format!("10.0.1.{}", 100 + n))).collect();
+    let tasks: Vec<_> =
+        (1..=5).map(|n| task(&store, n.into(), n, &format!("10.248.1.{}", 100 + n))).collect();
     let at_once = |tasks: Vec<Task>| tasks.into_iter().map(|task| Write::create(task.into())).collect();
     apply(&mut forward, at_once(tasks)).unwrap();
     assert_ne!(forward.digest(), store.digest());
@@ -40,22 +41,22 @@ fn snapshot_round_trip_restores_objects_and_indexes() {
     //
     // - A live task reuses the IP address of an ended task.
     // - Tasks with higher task IDs have lower endpoint IDs, so the endpoint IDs are loaded in descending order.
-    let mut ended = task(&store, 9, 1, "10.0.1.9");
+    let mut ended = task(&store, 9, 1, "10.248.1.9");
     create(&mut store, ended.clone()).unwrap();
     ended.status.state = TaskState::Failed;
     apply(&mut store, vec![Write::Put { object: ended.into(), expect: Expect::Any }]).unwrap();
-    add_task(&mut store, 5, 2, "10.0.1.9");
-    add_task(&mut store, 4, 3, "10.0.1.8");
+    add_task(&mut store, 5, 2, "10.248.1.9");
+    add_task(&mut store, 4, 3, "10.248.1.8");
     let bytes = store.to_snapshot();
     let mut restored = Store::from_snapshot(&bytes).unwrap();
     assert_eq!((restored.digest(), restored.index()), (store.digest(), store.index()));
     assert_eq!(restored.to_snapshot(), bytes);
     assert_eq!(restored.next_endpoint(), store.next_endpoint());
     for endpoint in [1, 3] {
-        let again = task(&store, 6, endpoint, "10.0.1.7");
+        let again = task(&store, 6, endpoint, "10.248.1.7");
         assert_eq!(expect_create_conflict(&restored, again.clone()), expect_create_conflict(&store, again));
     }
-    let next = task(&store, 6, 4, "10.0.1.7");
+    let next = task(&store, 6, 4, "10.248.1.7");
     create(&mut restored, next.clone()).unwrap();
     create(&mut store, next).unwrap();
     assert_eq!(restored.digest(), store.digest());
@@ -99,7 +100,7 @@ fn unsupported_or_corrupt_snapshot_is_rejected() {
 fn transaction_decoder_accepts_valid_bytes_and_rejects_invalid_bytes() {
     let (store, _) = small_store();
     let writes = vec![
-        Write::create(task(&store, 1, 1, "10.0.1.9").into()),
+        Write::create(task(&store, 1, 1, "10.248.1.9").into()),
         Write::update(Object::Service(web(&store))),
         Write::Delete { key: Key::Node(NodeId::from_bits(2)), expect: Expect::Version(3) },
     ];
@@ -120,7 +121,7 @@ fn transaction_decoder_accepts_valid_bytes_and_rejects_invalid_bytes() {
 
 /// Returns a valid log entry that creates a task and updates a service.
 fn log_entry(store: &Store) -> Vec<u8> {
-    let create = Write::create(task(store, 1, 1, "10.0.1.9").into());
+    let create = Write::create(task(store, 1, 1, "10.248.1.9").into());
     let writes = vec![create, Write::update(Object::Service(web(store)))];
     Transaction { at: AT, writes }.to_bytes()
 }

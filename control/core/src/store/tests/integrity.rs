@@ -28,12 +28,12 @@ fn service_and_network_names_are_unique_ignoring_case() {
 #[test]
 fn endpoint_ids_and_vnis_are_never_reused() {
     let (mut store, _) = small_store();
-    add_task(&mut store, 1, 7, "10.0.1.9");
+    add_task(&mut store, 1, 7, "10.248.1.9");
     assert_eq!(store.next_endpoint(), EndpointId(8));
     apply(&mut store, vec![Write::Delete { key: Key::Task(TaskId::from_bits(1)), expect: Expect::Any }])
         .unwrap();
     for id in [1, 7] {
-        let conflict = expect_create_conflict(&store, task(&store, 2, id, "10.0.1.9"));
+        let conflict = expect_create_conflict(&store, task(&store, 2, id, "10.248.1.9"));
         assert!(
             matches!(conflict, Conflict::Taken { what: UniqueValue::Endpoint(found), .. } if found == id)
         );
@@ -60,7 +60,7 @@ fn endpoint_ids_and_vnis_are_never_reused() {
 fn writing_stale_cluster_object_does_not_lower_id_counters() {
     let (mut store, _) = small_store();
     let stale = Cluster::clone(store.cluster().unwrap());
-    add_task(&mut store, 1, 50, "10.0.1.9");
+    add_task(&mut store, 1, 50, "10.248.1.9");
     assert_eq!(
         store.cluster().unwrap().meta.version,
         stale.meta.version,
@@ -102,17 +102,17 @@ fn services_can_share_published_port_only_in_host_mode() {
 fn store_rejects_references_to_missing_objects() {
     let (mut store, _) = small_store();
     let nowhere = NetworkId::from_bits(404);
-    let mut lost = task(&store, 1, 1, "10.0.1.9");
+    let mut lost = task(&store, 1, 1, "10.248.1.9");
     lost.endpoints[0].network = nowhere;
     let missing = Conflict::Dangling { key: Key::Task(lost.id), target: Key::Network(nowhere) };
     assert_eq!(expect_create_conflict(&store, lost), missing);
-    let mut lost = task(&store, 1, 1, "10.0.1.9");
+    let mut lost = task(&store, 1, 1, "10.248.1.9");
     lost.service = ServiceId::from_bits(404);
     assert!(matches!(
         expect_create_conflict(&store, lost),
         Conflict::Dangling { target: Key::Service(_), .. }
     ));
-    let mut lost = task(&store, 1, 1, "10.0.1.9");
+    let mut lost = task(&store, 1, 1, "10.248.1.9");
     lost.node = Some(NodeId::from_bits(404));
     assert!(matches!(expect_create_conflict(&store, lost), Conflict::Dangling { target: Key::Node(_), .. }));
     let mut service = Service::clone(&web(&store));
@@ -123,7 +123,7 @@ fn store_rejects_references_to_missing_objects() {
     let network = net(&store);
     let delete = || vec![Write::Delete { key: Key::Network(network.id), expect: Expect::Any }];
     assert!(matches!(expect_conflict(&store, delete()), Conflict::InUse { user: Key::Service(_), .. }));
-    add_task(&mut store, 1, 1, "10.0.1.9");
+    add_task(&mut store, 1, 1, "10.248.1.9");
     remove_web(&mut store);
     assert!(matches!(expect_conflict(&store, delete()), Conflict::InUse { user: Key::Task(_), .. }));
     assert_eq!(
@@ -152,7 +152,7 @@ fn second_ingress_network_is_rejected() {
 #[test]
 fn task_cannot_return_to_earlier_state_or_be_reassigned_to_another_node() {
     let (mut store, _) = small_store();
-    let mut now = task(&store, 1, 1, "10.0.1.9");
+    let mut now = task(&store, 1, 1, "10.248.1.9");
     create(&mut store, now.clone()).unwrap();
     let back = Conflict::Backwards { key: Key::Task(now.id) };
     let put = |task: &Task| vec![Write::Put { object: task.clone().into(), expect: Expect::Any }];
@@ -181,14 +181,14 @@ fn task_cannot_return_to_earlier_state_or_be_reassigned_to_another_node() {
 #[test]
 fn ended_task_releases_its_address() {
     let (mut store, _) = small_store();
-    let mut first = task(&store, 1, 1, "10.0.1.9");
+    let mut first = task(&store, 1, 1, "10.248.1.9");
     create(&mut store, first.clone()).unwrap();
-    let (network, address) = (net(&store).id, "10.0.1.9".parse().unwrap());
+    let (network, address) = (net(&store).id, "10.248.1.9".parse().unwrap());
     assert_eq!(store.address_owner(network, address), Some(Key::Task(first.id)));
     first.status.state = TaskState::Complete;
     apply(&mut store, vec![Write::Put { object: first.into(), expect: Expect::Any }]).unwrap();
     assert_eq!(store.address_owner(network, address), None);
-    add_task(&mut store, 2, 2, "10.0.1.9");
+    add_task(&mut store, 2, 2, "10.248.1.9");
     apply(&mut store, vec![Write::Delete { key: Key::Task(TaskId::from_bits(1)), expect: Expect::Any }])
         .unwrap();
     assert_eq!(store.address_owner(network, address), Some(Key::Task(TaskId::from_bits(2))));

@@ -139,7 +139,7 @@ fn secrets_and_configs_can_be_snapshotted_replayed_and_reverted() {
 fn active_task_blocks_removal_of_its_secret() {
     let (mut store, _) = small_store();
     create(&mut store, content::<SecretKind>(1, "key")).unwrap();
-    let mut made = task(&store, 1, 1, "10.0.1.9");
+    let mut made = task(&store, 1, 1, "10.248.1.9");
     made.spec = with_both(&store, 1, 2).spec.task.into();
     create(&mut store, made.clone()).unwrap();
     let remove = |store: &Store| command::remove_content::<SecretKind>(store, Id::from_bits(1), AT);

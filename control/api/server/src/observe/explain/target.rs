@@ -15,6 +15,7 @@ use mesh_core::spec::HostAddress;
 use mesh_core::store::{Key, Store};
 use mesh_policy::Label;
 
+use super::overlap;
 use crate::error::ApiError;
 
 /// A failed connection check, which explains why the connection would not succeed.
@@ -210,12 +211,11 @@ pub fn in_networks<'a>(
 ) -> Result<Option<Route<'a>>, Obstacle> {
     let (mut tasks, mut found) = (Vec::new(), None);
     for address in addresses.iter().map(|address| IpAddr::V4(*address)) {
-        let Some(network) =
-            store.networks().find(|network| !network.is_removed && network.subnet.contains(&address))
-        else {
-            continue;
-        };
-        let is_attached = task.endpoints.iter().any(|own| own.network == network.id);
+        let attached = overlap::attached_network(store, task, address);
+        let other = || store.networks().find(|network| network.subnet.contains(&address)).map(AsRef::as_ref);
+        let Some(network) = attached.or_else(other) else { continue };
+        let is_attached = attached.is_some();
+        let connects_tasks = !network.spec.ingress && network.id != GATEWAY_NETWORK;
         let keeper = || {
             store.address_keeper(network.id, address).filter(|keeper| *keeper != task.service && !port.udp)
         };
@@ -228,19 +228,16 @@ pub fn in_networks<'a>(
         };
         let name = &network.spec.name;
         let service = match service {
-            Some(service) if is_attached && !network.spec.ingress => service,
-            Some(service) if !network.spec.ingress => {
+            Some(service) if is_attached && connects_tasks => service,
+            Some(service) if connects_tasks => {
                 return Err(no_shared_network(store, "network", task, service));
             }
             // The task is not attached to this network and no service uses the address, so treat the address as
             // external.
             None if !is_attached => continue,
             _ => {
-                let detail = format!(
-                    "no task that {} can reach has the address {address} in network {name}",
-                    task.name()
-                );
-                return Err(Obstacle { check: "network", detail, fix: String::new() });
+                let effect = format!("where no task that {} can reach has the address", task.name());
+                return Err(overlap::obstacle(network, address, &effect));
             }
         };
         match own {

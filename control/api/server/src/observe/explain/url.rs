@@ -11,13 +11,13 @@ use mesh_core::id::NodeId;
 use mesh_core::label::{CLIENTS, ROUTE_CLIENTS};
 use mesh_core::object::{Node, Service};
 use mesh_core::policy::{self, Mode};
-use mesh_core::route::{AmbiguousPath, Host, Route, Scheme, policy_admits, select};
+use mesh_core::route::{AmbiguousPath, Host, Route, Scheme, policy_verdict, select};
 use mesh_core::routes::{disabled_reason, no_gateway_warning};
 use mesh_core::store::Store;
 use mesh_dataplane::desired::gateway_endpoint;
 use mesh_dataplane::policy::Counterpart;
 use mesh_manager::node_clients::NodeClients;
-use mesh_policy::Label;
+use mesh_policy::{Label, Verdict};
 use mesh_rpc::clock::now;
 use tokio::sync::Semaphore;
 
@@ -66,7 +66,7 @@ fn obstacle(check: &'static str, detail: String, fix: impl Into<String>) -> Stop
 
 impl Explainer<'_> {
     /// Records a check that does not stop the request, but may stop some clients.
-    fn advise(&mut self, check: &str, detail: String, fix: impl Into<String>) {
+    pub(super) fn advise(&mut self, check: &str, detail: String, fix: impl Into<String>) {
         self.checks.push(ConnectionCheck { check: check.to_owned(), passed: true, detail, fix: fix.into() });
     }
 
@@ -222,7 +222,9 @@ impl Explainer<'_> {
             (&service.spec.name, policy::of_service(service, Mode::Allow, &[Label::Clients]));
         let list = policy.as_ref().and_then(|policy| policy.lists.first()).filter(|list| !list.audit);
         match client {
-            Some(client) if !policy_admits(list, client, port) => {
+            Some(client)
+                if list.is_some_and(|list| policy_verdict(list, client, port) == Verdict::Denied) =>
+            {
                 let fix = if client.to_canonical().is_ipv4() {
                     format!("meshctl service update --allow-client-add {client}:{port} {name}")
                 } else {
@@ -230,7 +232,7 @@ impl Explainer<'_> {
                 };
                 return Err(obstacle("policy", format!("{CLIENTS} of {name} does not allow {client}"), fix));
             }
-            Some(client) if route.is_some_and(|route| !route.admits(client, list)) => {
+            Some(client) if route.is_some_and(|route| !route.admits(client)) => {
                 let detail = format!("{ROUTE_CLIENTS} of {name} does not allow {client}");
                 return Err(obstacle("policy", detail, "add the address to that label"));
             }
