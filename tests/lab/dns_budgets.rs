@@ -81,7 +81,7 @@ fn send_names(server: (Ipv4Addr, u16), prefix: &str, stop: &AtomicBool) {
 /// Takes all TCP connections of the task. Then sends bursts of unanswered queries and large datagrams until `stop` is
 /// set. Each burst has 3 MB, but needs little CPU time.
 fn flood(stop: &AtomicBool) {
-    let _held: Vec<_> = (0..40).map(|_| TcpStream::connect(SERVER)).collect();
+    let _held: Vec<_> = (0..270).map(|_| TcpStream::connect(SERVER)).collect();
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
     paced(4, stop, |turn| {
         for number in 0..100 {

@@ -10,10 +10,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub struct Limits {
     /// Number of permits that each client is guaranteed, regardless of other clients.
     pub guaranteed: usize,
-    /// Maximum number of permits for one client.
-    pub per_client: usize,
     /// Number of permits in the shared pool. A client borrows from this pool once it has used all of its guaranteed
-    /// permits.
+    /// permits. It can borrow half of what the other clients leave.
     pub common: usize,
 }
 
@@ -43,13 +41,13 @@ impl Limiter {
         Self { limits, used: Arc::default() }
     }
 
-    /// Acquires a permit for `client`. Returns `None` if the client already holds its maximum number of permits. Also
-    /// returns `None` if the client holds all of its guaranteed permits and the common pool is empty.
+    /// Acquires a permit for `client`. Returns `None` if the client holds its guaranteed permits and its share of the
+    /// common pool.
     pub fn try_acquire(&self, client: IpAddr) -> Option<Permit> {
-        let Limits { guaranteed, per_client, common } = self.limits;
+        let Limits { guaranteed, common } = self.limits;
         let mut used = lock(&self.used);
         let held = used.per_client.get(&client).copied().unwrap_or(0);
-        if held >= per_client || held >= guaranteed && used.common >= common {
+        if held >= guaranteed + common.saturating_sub(used.common) {
             return None;
         }
         used.common += usize::from(held >= guaranteed);
@@ -82,14 +80,14 @@ mod tests {
 
     #[test]
     fn client_gets_guaranteed_permits_when_shared_pool_is_exhausted() {
-        let limiter = Limiter::new(Limits { guaranteed: 2, per_client: 5, common: 4 });
+        let limiter = Limiter::new(Limits { guaranteed: 2, common: 7 });
         let client = |last: u8| IpAddr::from([198, 18, 0, last]);
         let take_all = |last| std::iter::from_fn(|| limiter.try_acquire(client(last))).collect::<Vec<_>>();
         let greedy = [take_all(1), take_all(2), take_all(3)];
-        assert_eq!(greedy.each_ref().map(Vec::len), [5, 3, 2]);
+        assert_eq!(greedy.each_ref().map(Vec::len), [6, 4, 3]);
         assert_eq!(take_all(4).len(), 2);
         drop(greedy);
-        assert_eq!(take_all(3).len(), 5, "released permits are available again");
+        assert_eq!(take_all(3).len(), 6, "released permits are available again");
         let used = lock(&limiter.used);
         assert_eq!((used.common, used.per_client.len()), (0, 0), "clients without permits are removed");
     }

@@ -25,7 +25,7 @@ pub const NETWORKS_MAX: usize = 7;
 /// Number of queries per second that one task can send to the DNS server. Queries answered in eBPF do not count.
 pub const QUERY_RATE: u64 = 2_000;
 /// Number of queries that an idle task can send to the DNS server at once.
-pub const QUERY_BURST: u64 = 512;
+pub const QUERY_BURST: u64 = 1024;
 /// Time in which a task's [`DnsBudget`] regains one query, in nanoseconds.
 pub const QUERY_INTERVAL: u64 = SECOND / QUERY_RATE;
 

@@ -21,9 +21,9 @@ use crate::stats::{Counter, Counters, Stats};
 use crate::table::{NODE, Table};
 
 /// Limits on the number of queries that are waiting for upstream resolvers.
-const FORWARD_LIMITS: Limits = Limits { guaranteed: 16, per_client: 256, common: 2048 };
+const FORWARD_LIMITS: Limits = Limits { guaranteed: 16, common: 2048 };
 /// Per-client and shared limits for open TCP connections to the DNS server.
-const CONNECTION_LIMITS: Limits = Limits { guaranteed: 4, per_client: 32, common: 512 };
+const CONNECTION_LIMITS: Limits = Limits { guaranteed: 4, common: 512 };
 
 /// Handles DNS queries for both UDP and TCP. It holds the current table of cluster names, the forwarder to the upstream
 /// resolvers, and the per-client limits.

@@ -119,7 +119,7 @@ async fn tcp_connection_limit_applies_per_client() {
     let dns_client = fixture.dns_client(CLIENT);
     let web = question("web.", RecordType::A);
     let mut open = Vec::new();
-    for _ in 0..32 {
+    for _ in 0..260 {
         let mut stream = dns_client.connect().await;
         query_over_tcp(&mut stream, &web).await;
         open.push(stream);

@@ -266,13 +266,16 @@ async fn service_names_resolve_while_upstream_query_limit_is_reached() {
     let (fixture, upstream) = (Fixture::new(), Upstream::start(silent).await);
     let control = fixture.serving(&table(1, 3, &[upstream.address])).await;
     let socket = tokio::net::UdpSocket::bind((CLIENT, 0)).await.unwrap();
-    for number in 0..400 {
+    for number in 0..1184 {
         let packet = question(&format!("n{number}.example."), RecordType::A).to_vec().unwrap();
         socket.send_to(&packet, fixture.launch.location.listen).await.unwrap();
+        // Wait for the server after each quarter, because its receive buffer is small without privileges.
+        if (number + 1) % 296 == 0 {
+            assert_eq!(fixture.dns_client(CLIENT).addresses("web.").await.1.len(), 1);
+        }
     }
-    assert_eq!(fixture.dns_client(CLIENT).addresses("web.").await.1.len(), 1);
     assert_eq!(control.stats().await.unwrap().failed, 0, "the forwarded queries are still pending");
-    // Of the 400 queries, the 144 that exceed the per-client limit of 256 get SERVFAIL immediately.
+    // Of the 1,184 queries, the 144 that exceed the per-client limit of 1,040 get SERVFAIL immediately.
     let mut buffer = [0; 512];
     for _ in 0..144 {
         let length = tokio::time::timeout(TEST_TIMEOUT, socket.recv(&mut buffer)).await.unwrap().unwrap();
@@ -282,6 +285,23 @@ async fn service_names_resolve_while_upstream_query_limit_is_reached() {
     assert_eq!(control.stats().await.unwrap().limited, 144);
     let limited = control.limited_tasks().await.unwrap();
     assert_eq!(limited.iter().map(|it| it.task.as_str()).collect::<Vec<_>>(), ["ann"]);
+}
+
+#[tokio::test]
+async fn slow_names_do_not_fail_other_lookups() {
+    let fixture = Fixture::new();
+    let upstream = Upstream::start(|question, tcp| {
+        found(question, tcp).filter(|_| !question.queries[0].name.to_ascii().ends_with("0.example."))
+    })
+    .await;
+    let control = fixture.serving(&table(1, 3, &[upstream.address])).await;
+    let client = fixture.dns_client(CLIENT);
+    for round in 0..2 {
+        let lookup = |number| async move { client.addresses(&format!("n{round}-{number}.example.")).await.0 };
+        let codes = (0..250).map(lookup).collect::<tokio::task::JoinSet<_>>().join_all().await;
+        assert_eq!(control.stats().await.unwrap().limited, 0);
+        assert_eq!(codes.iter().filter(|code| **code == ResponseCode::NoError).count(), 225);
+    }
 }
 
 #[tokio::test]
