@@ -107,6 +107,7 @@ fn user_access_follows_role_and_ends_on_revocation() {
         (audit.matches(update).count() == 2).then_some(audit)
     });
     assert!(audit.contains("object=container, user=ann, via=n2)"), "exec should be recorded: {audit}");
+    assert!(audit.contains("(name=n2, object=node, user=token:manager, via=192.0.2.12)"), "{audit}");
     assert!(audit.contains("(name=ann, object=user, user=uid:0, via=n1)"), "{audit}");
     assert_eq!(on_client(&lab, dir, "meshctl context use ann >&2; meshctl user ls -q").ok(), "ann\nbob\n");
 

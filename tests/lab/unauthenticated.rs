@@ -78,6 +78,15 @@ impl ServerCertVerifier for AcceptAnyCertificate {
     }
 }
 
+fn anonymous_config() -> Arc<ClientConfig> {
+    install_crypto_provider();
+    let config = ClientConfig::builder()
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate))
+        .with_no_client_auth();
+    Arc::new(config)
+}
+
 type Connection = StreamOwned<ClientConnection, TcpStream>;
 
 /// Opens a TLS connection without a client certificate and completes the handshake.
@@ -195,12 +204,7 @@ fn manager_stays_responsive_during_flood_from_unauthenticated_clients() {
     limit(manager);
     let (at_first, logged) = (memory(manager, "VmRSS:"), lab.log(1).len());
 
-    install_crypto_provider();
-    let config = ClientConfig::builder()
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate))
-        .with_no_client_auth();
-    let config = Arc::new(config);
+    let config = anonymous_config();
     let (mut requests, mut slowest) = (0, Duration::ZERO);
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -232,6 +236,44 @@ fn manager_stays_responsive_during_flood_from_unauthenticated_clients() {
     let written = lab.log(1).len() - logged;
     println!("{written} bytes of log");
     assert!(written < LOG, "the attack with {CALLS} calls produced {written} bytes of log");
+}
+
+/// Returns the CPU time of the high-priority threads of a process and that of its other threads, in clock ticks.
+fn cpu_by_priority(pid: i32) -> [i64; 2] {
+    let mut ticks = [0; 2];
+    for thread in std::fs::read_dir(format!("/proc/{pid}/task")).unwrap() {
+        let Ok(stat) = std::fs::read_to_string(thread.unwrap().path().join("stat")) else { continue };
+        let fields: Vec<_> = stat.rsplit_once(") ").unwrap().1.split(' ').collect();
+        let [user, system, nice] = [11, 12, 16].map(|index| fields[index].parse::<i64>().unwrap());
+        ticks[usize::from(nice > -20)] += user + system;
+    }
+    ticks
+}
+
+#[test]
+#[ignore = "slow"]
+fn header_flood_is_cut_off_and_stays_off_high_priority_threads() {
+    let lab = Lab::up("hpack", 1);
+    let config = anonymous_config();
+    // Each byte is an index into the static table, and so a whole header (RFC 7541 section 6.1).
+    let headers = [&[0x83, 0x87, 0x84][..], &[0x93; 1600]].concat();
+    let mut flood = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(4, 0, 0, &[])].concat();
+    flood.extend((0..100).flat_map(|call| frame(1, 5, 2 * call + 1, &headers)));
+    let before = cpu_by_priority(lab.daemon(1));
+    lab.client(|| {
+        for _ in 0..100 {
+            let mut connection = connect(&config).unwrap();
+            let end = connection.write_all(&flood).and_then(|()| connection.read_to_end(&mut Vec::new()));
+            let is_open = end.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
+            assert!(!is_open, "the manager should close the connection");
+        }
+    });
+    let after = cpu_by_priority(lab.daemon(1));
+    let [high, normal] = [0, 1].map(|index| after[index] - before[index]);
+    println!("{high} ticks at high priority, {normal} at normal priority");
+    assert!(2 * high < normal);
+    let findings = lab.ctl(&["doctor"]).stderr;
+    assert!(findings.contains("client 192.0.2.200 sent 128 KiB"), "{findings}");
 }
 
 fn is_open(connection: &Connection) -> bool {

@@ -256,3 +256,15 @@ async fn join_sends_nothing_if_root_certificate_does_not_match_token() {
     let received = tokio::time::timeout(TEST_TIMEOUT, received).await.unwrap().unwrap();
     assert_eq!(received, Vec::<u8>::new());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn join_is_audited_with_token_and_stored_name() {
+    let cluster = Cluster::start().await;
+    let worker = Worker::join(&cluster).await;
+    let store = cluster.raft().store();
+    let (_, record) = store.audit_after(0).next_back().unwrap();
+    assert_eq!([&record.action, &record.kind, &record.user], ["join", "node", "token:worker"]);
+    assert_eq!(record.id, worker.node().to_string());
+    assert_eq!(record.name, store.node(worker.node()).unwrap().description.hostname);
+    assert!(record.node.starts_with("127."), "{record:?}");
+}

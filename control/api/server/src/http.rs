@@ -24,12 +24,12 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
 use hyper::body::{Body as _, Incoming};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto;
-use hyper_util::server::graceful::{GracefulShutdown, Watcher};
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use mesh_rpc::descriptors::is_in_fd_reserve;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tower::{Service, ServiceExt};
 
@@ -68,7 +68,7 @@ pub async fn serve<L, S>(
     S::Future: Send,
 {
     let shares = Shares::with_owner_max(connections, L::CONNECTIONS_PER_OWNER);
-    let open = GracefulShutdown::new();
+    let open = watch::Sender::new(());
     let mut shutdown = std::pin::pin!(shutdown);
     loop {
         let (stream, permit) = tokio::select! {
@@ -83,20 +83,22 @@ pub async fn serve<L, S>(
             request.extensions_mut().insert(owner.clone());
             request
         });
-        let connection = serve_connection(stream, service, open.watcher());
+        let connection = serve_connection(stream, service, open.subscribe());
         tokio::spawn(async move {
             connection.await;
             drop(permit);
         });
     }
-    open.shutdown().await;
+    open.send_replace(());
+    open.closed().await;
 }
 
-/// Serves `service` on one connection until the connection is closed or upgraded.
+/// Serves `service` on one connection until the connection is closed or upgraded. A change of `shutdown` closes the
+/// connection after the current request.
 pub async fn serve_connection<S>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     service: S,
-    shutdown: Watcher,
+    mut shutdown: watch::Receiver<()>,
 ) where
     S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + 'static,
     S::Future: Send,
@@ -112,11 +114,19 @@ pub async fn serve_connection<S>(
             timeout_disabled.store(is_stream || is_upgrade, Ordering::Relaxed);
             response
         });
-    let mut server = auto::Builder::new(TokioExecutor::new()).http1_only();
-    server.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_MAX);
-    let connection =
-        server.serve_connection_with_upgrades(TokioIo::new(stream), TowerToHyperService::new(service));
-    if let Err(error) = shutdown.watch(connection.into_owned()).await {
+    // hyper-util's `auto::Builder` ignores `http1_only` if upgrades are enabled, and these limits do not cover HTTP/2.
+    let mut server = http1::Builder::new();
+    server.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_MAX);
+    let connection = server.serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
+    let mut connection = std::pin::pin!(connection.with_upgrades());
+    let served = tokio::select! {
+        served = &mut connection => served,
+        _ = shutdown.changed() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = served {
         tracing::debug!(%error, "HTTP client connection failed");
     }
 }
@@ -184,6 +194,16 @@ mod tests {
         let mut received = Vec::new();
         client.read_to_end(&mut received).await.unwrap();
         assert!(started.elapsed() <= HEAD_TIMEOUT + Duration::from_secs(1), "{:?}", started.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_and_http2_connections_are_closed() {
+        for sent in ["", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut client = connect(&dir, 1).await;
+            client.write_all(sent.as_bytes()).await.unwrap();
+            assert!(timeout(4 * HEAD_TIMEOUT, client.read_u8()).await.unwrap().is_err(), "{sent:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

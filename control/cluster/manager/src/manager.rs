@@ -49,7 +49,7 @@ use crate::rpc_services::attachments::AttachmentsService;
 use crate::rpc_services::certificates::CertificatesService;
 use crate::rpc_services::dispatcher::DispatcherService;
 use crate::rpc_services::images::ImagesService;
-use crate::rpc_services::join::JoinService;
+use crate::rpc_services::join::{JoinService, require_token};
 use crate::rpc_services::managers::ManagersService;
 use crate::rpc_services::node_requests::NodeRequestsService;
 use crate::rpc_services::raft::RaftService;
@@ -127,7 +127,7 @@ fn is_node_address(raft: Raft) -> IsNodeAddress {
 
 /// Runs an API handler on the daemon's main runtime. The response body is still streamed on the control runtime.
 async fn at_normal_priority(request: Request, next: Next) -> Response {
-    let response = priority::run_normal(next.run(request)).await;
+    let response = priority::run_on(priority::normal(), next.run(request)).await;
     response.unwrap_or_else(|| StatusCode::INTERNAL_SERVER_ERROR.into_response())
 }
 
@@ -175,6 +175,7 @@ impl Manager {
             .add_service(VolumesServer::new(VolumesService { raft: raft.clone() }))
             .into_axum_router()
             .layer(from_fn_with_state(leader_client.clone(), forward_to_leader))
+            .layer(from_fn_with_state(raft.clone(), require_token))
             .merge(parts.api.layer(from_fn(at_normal_priority)));
         let routes = Routes::from(routes)
             .add_service(messages)

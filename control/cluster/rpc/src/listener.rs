@@ -5,7 +5,7 @@
 //! example with [`member`].
 //!
 //! Unauthenticated clients share a small number of connection slots. Each of their connections has a short deadline and
-//! a limit on the number of concurrent calls.
+//! limits on its bytes and concurrent calls, and is served at normal [`priority`].
 
 mod slots;
 mod stream;
@@ -24,6 +24,7 @@ use mesh_process::essential;
 use mesh_process::limits::Resource;
 use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_rustls::TlsAcceptor;
@@ -35,8 +36,10 @@ use tonic::transport::Server;
 
 use self::slots::{Party, SlotId, Slots};
 use self::stream::NodeStream;
+pub use self::stream::{LimitedStream, accept_limited, lift_byte_limit};
 use crate::client::set_user_timeout;
 use crate::descriptors::is_in_fd_reserve;
+use crate::priority;
 
 /// Maximum time for a client to complete the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -113,14 +116,34 @@ struct ConnectionLimits {
     window: u32,
     /// Idle time after which a ping is sent, or `None` for short-lived connections that need no pings.
     keep_alive: Option<Duration>,
+    /// The runtime that serves the connection and its calls.
+    runtime: fn() -> Handle,
 }
 
 /// The HTTP/2 limits for unauthenticated clients, workers and managers, in that order. Managers get high limits because
 /// they forward calls for other nodes, and one forwarded call must not block another.
 const LIMITS: [ConnectionLimits; 3] = [
-    ConnectionLimits { calls: 2, call_window: 64 << 10, window: 128 << 10, keep_alive: None },
-    ConnectionLimits { calls: 8, call_window: 256 << 10, window: 2 << 20, keep_alive: Some(KEEP_ALIVE) },
-    ConnectionLimits { calls: 4096, call_window: 256 << 10, window: 1 << 30, keep_alive: Some(KEEP_ALIVE) },
+    ConnectionLimits {
+        calls: 2,
+        call_window: 64 << 10,
+        window: 128 << 10,
+        keep_alive: None,
+        runtime: priority::anonymous,
+    },
+    ConnectionLimits {
+        calls: 8,
+        call_window: 256 << 10,
+        window: 2 << 20,
+        keep_alive: Some(KEEP_ALIVE),
+        runtime: Handle::current,
+    },
+    ConnectionLimits {
+        calls: 4096,
+        call_window: 256 << 10,
+        window: 1 << 30,
+        keep_alive: Some(KEEP_ALIVE),
+        runtime: Handle::current,
+    },
 ];
 
 fn limits_of(peer: &Peer) -> usize {
@@ -148,7 +171,7 @@ pub async fn serve(
         established: senders,
     };
     let servers = LIMITS.iter().zip(receivers).map(|(limits, connections)| {
-        Server::builder()
+        let server = Server::builder()
             .trace_fn(|request| request.extensions().get().map_or_else(tracing::Span::none, Peer::span))
             .max_concurrent_streams(limits.calls)
             .initial_stream_window_size(limits.call_window)
@@ -156,7 +179,10 @@ pub async fn serve(
             .http2_keepalive_interval(limits.keep_alive)
             .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
             .add_routes(routes.clone())
-            .serve_with_incoming_shutdown(ReceiverStream::new(connections), stop.clone().cancelled_owned())
+            .serve_with_incoming_shutdown(ReceiverStream::new(connections), stop.clone().cancelled_owned());
+        let running =
+            priority::run_on((limits.runtime)(), essential::guarded("gRPC server", Box::pin(server)));
+        async { running.await.transpose() }
     });
     // Stop the accept loop when `stop` is cancelled or, through the drop guard, when this future is dropped.
     let accepting = stop.child_token();
@@ -204,7 +230,7 @@ impl OpenConnections {
         connections.end(victim);
         let evicted = CancellationToken::new();
         connections.evict.insert(id, (party, evicted.clone()));
-        Slot { id, evicted, connections: Arc::clone(self) }
+        Slot { id, is_root_of_node: matches!(party, Party::Root(_)), evicted, connections: Arc::clone(self) }
     }
 }
 
@@ -253,6 +279,8 @@ impl UnauthenticatedQuota {
 #[derive(Debug)]
 struct Slot {
     id: SlotId,
+    /// Whether the connection comes from a privileged port at the address of a known node.
+    is_root_of_node: bool,
     /// A token that is cancelled when this connection must close to make room for another connection.
     evicted: CancellationToken,
     connections: Arc<OpenConnections>,
@@ -294,7 +322,9 @@ async fn accept(listener: TcpListener, endpoint: Arc<Endpoint>) {
             }
             Ok((stream, addr)) => {
                 let slot = endpoint.open.open(addr, &endpoint.is_node);
-                tokio::spawn(Arc::clone(&endpoint).handshake(stream, addr, slot));
+                // Other daemons must be able to reconnect while the CPU is busy. Tasks and users share their addresses.
+                let runtime = if slot.is_root_of_node { Handle::current() } else { priority::normal() };
+                runtime.spawn(Arc::clone(&endpoint).handshake(stream, addr, slot));
             }
             Err(error) => {
                 // The process is probably out of file descriptors. Wait for some to be closed.
@@ -313,28 +343,19 @@ impl Endpoint {
 
     async fn handshake(self: Arc<Self>, stream: TcpStream, addr: SocketAddr, slot: Slot) {
         let (evicted, begun) = (slot.evicted.clone(), Instant::now());
-        let accepted = async {
-            if self.is_known_address(addr.ip()) {
-                return self.accept_tls(stream, addr).await;
-            }
-            // Run handshakes from unknown addresses at normal priority, so that a connection flood cannot occupy the
-            // high-priority threads.
-            let endpoint = Arc::clone(&self);
-            let accepted =
-                crate::priority::run_normal(async move { endpoint.accept_tls(stream, addr).await });
-            accepted.await.unwrap_or_else(|| Err(io::Error::other("the handshake was aborted")))
-        };
-        let accepted = timeout_at(begun + HANDSHAKE_TIMEOUT, accepted);
+        let accepted = timeout_at(begun + HANDSHAKE_TIMEOUT, self.accept_tls(stream, addr));
         let failed = match evicted.run_until_cancelled(accepted).await {
-            Some(Ok(Ok((stream, peer)))) => {
+            Some(Ok(Ok((mut stream, peer)))) => {
                 if let Some(identity) = &peer.identity {
                     slot.assign(identity, addr.ip());
+                    lift_byte_limit(&mut stream);
                 }
                 let deadline = peer.identity.is_none().then_some(begun + ANONYMOUS_LIFETIME);
                 let stream = NodeStream::new(stream, peer, slot, deadline);
                 // Pass the connection to the gRPC server. Ignore a send error, because the queue is closed only when
                 // the server stops.
-                let _ = self.established[limits_of(&peer)].send(Ok(stream)).await;
+                let _ =
+                    evicted.run_until_cancelled(self.established[limits_of(&peer)].send(Ok(stream))).await;
                 return;
             }
             Some(Ok(Err(error))) => error.to_string(),
@@ -344,14 +365,10 @@ impl Endpoint {
         tracing::info!(%addr, error = failed, "TLS handshake failed");
     }
 
-    async fn accept_tls(
-        &self,
-        stream: TcpStream,
-        addr: SocketAddr,
-    ) -> io::Result<(tokio_rustls::server::TlsStream<TcpStream>, Peer)> {
+    async fn accept_tls(&self, stream: TcpStream, addr: SocketAddr) -> io::Result<(LimitedStream, Peer)> {
         stream.set_nodelay(true)?;
         set_user_timeout(&stream, KEEP_ALIVE_TIMEOUT)?;
-        let stream = self.acceptor.accept(stream).await?;
+        let stream = accept_limited(&self.acceptor, stream).await?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let identity = certificate.map(PeerIdentity::from_der).transpose().map_err(io::Error::other)?;
         Ok((stream, Peer { identity, addr }))

@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | [`control`] | -20 | The manager's gRPC endpoint, the Raft transport and the agent's session. It must not block. |
 //! | [`leader`] | -20 | The leader's event loop, whose long steps must not delay Raft messages |
+//! | [`anonymous`] | The daemon's | Calls from clients without a certificate. A flood of them occupies only one thread. |
 //! | [`normal`] | The daemon's | Everything else, including all code that starts a process |
 //!
 //! A process that has not called [`start`], such as a test, runs all work on the caller's runtime.
@@ -28,23 +29,31 @@ struct Handles {
     normal: Handle,
     control: Handle,
     leader: Handle,
+    anonymous: Handle,
 }
 
-/// Starts the high-priority runtimes and returns them. `normal` is the daemon's main runtime. Fails if a runtime cannot
+/// Starts the additional runtimes and returns them. `normal` is the daemon's main runtime. Fails if a runtime cannot
 /// be created or this function has been called before.
-pub fn start(normal: Handle) -> io::Result<[Runtime; 2]> {
-    let build = |name: &str, threads| {
+pub fn start(normal: Handle) -> io::Result<[Runtime; 3]> {
+    let build = |name: &str, threads, set_priority: fn()| {
         Builder::new_multi_thread()
             .thread_name(name)
             .worker_threads(threads)
-            .on_thread_start(raise_current_thread)
+            .on_thread_start(set_priority)
             .enable_all()
             .build()
     };
-    let (control, leader) = (build("control", 2)?, build("leader", 1)?);
-    let handles = Handles { normal, control: control.handle().clone(), leader: leader.handle().clone() };
+    let control = build("control", 2, raise_current_thread)?;
+    let leader = build("leader", 1, raise_current_thread)?;
+    let anonymous = build("anonymous", 1, reset_current_thread)?;
+    let handles = Handles {
+        normal,
+        control: control.handle().clone(),
+        leader: leader.handle().clone(),
+        anonymous: anonymous.handle().clone(),
+    };
     HANDLES.set(handles).map_err(|_| io::Error::other("the high-priority runtimes are already running"))?;
-    Ok([control, leader])
+    Ok([control, leader, anonymous])
 }
 
 /// Gives the calling thread high priority. Logs one warning per process if the kernel refuses.
@@ -76,14 +85,22 @@ pub fn leader() -> Handle {
     HANDLES.get().map_or_else(Handle::current, |handles| handles.leader.clone())
 }
 
+/// Returns the runtime for calls from clients without a certificate.
+pub fn anonymous() -> Handle {
+    HANDLES.get().map_or_else(Handle::current, |handles| handles.anonymous.clone())
+}
+
 /// Returns the daemon's main runtime. High-priority code should spawn slow work on it.
 pub fn normal() -> Handle {
     HANDLES.get().map_or_else(Handle::current, |handles| handles.normal.clone())
 }
 
-/// Runs `work` on the daemon's main runtime. Returns `None` if `work` panics. Dropping the future cancels `work`.
-pub async fn run_normal<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Option<T> {
+/// Runs `work` on `runtime`. Returns `None` if `work` panics. Dropping the future cancels `work`.
+pub async fn run_on<T: Send + 'static>(
+    runtime: Handle,
+    work: impl Future<Output = T> + Send + 'static,
+) -> Option<T> {
     let mut task = JoinSet::new();
-    task.spawn_on(work, &normal());
+    task.spawn_on(work, &runtime);
     task.join_next().await?.ok()
 }

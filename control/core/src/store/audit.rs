@@ -27,13 +27,14 @@ pub(super) type AuditTrail = FairLog<Owner, Arc<AuditRecord>, AUDIT_RECORDS_MAX>
 pub struct AuditRecord {
     #[n(0)]
     pub at: Timestamp,
-    /// The name of the user who made the change, or `uid:NUMBER` for a client of the local API socket.
+    /// The name of the user who made the change, `uid:NUMBER` for a client of the local API socket, or `token:ROLE` for
+    /// a join.
     #[n(1)]
     pub user: String,
-    /// The host name of the node that received the request.
+    /// The host name of the node that received the request, or the source address of a join.
     #[n(2)]
     pub node: String,
-    /// The kind of change: `create`, `update` or `remove`. An access to data has its own action, such as `exec`.
+    /// The kind of change: `create`, `update` or `remove`. Joins and accesses to data have their own actions.
     #[n(3)]
     pub action: String,
     /// The type of the changed object, such as `service`.

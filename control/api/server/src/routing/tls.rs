@@ -14,15 +14,14 @@ use axum::extract::Request;
 use axum::http::header::CONNECTION;
 use axum::response::IntoResponse;
 use futures_util::StreamExt;
-use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use mesh_identity::{UserAuthority, fingerprint};
-use mesh_rpc::listener::UnauthenticatedQuota;
+use mesh_rpc::listener::{LimitedStream, UnauthenticatedQuota, accept_limited, lift_byte_limit};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 use tower::{ServiceExt, service_fn};
 
 use super::access::{authenticate, certificate_access};
@@ -88,7 +87,7 @@ struct Server {
 
 /// The connection of an authenticated user.
 struct Session {
-    stream: TlsStream<TcpStream>,
+    stream: LimitedStream,
     fingerprint: [u8; 32],
     router: Router,
     permit: Permit,
@@ -105,23 +104,25 @@ pub(crate) async fn serve(api: Api, listener: TlsListener) {
         permits: Shares::new(CONNECTIONS_MAX),
     });
     let server = Arc::new(Server { api: api.clone(), names, acceptor: Mutex::default(), viewers, admins });
-    let (quota, open) = (UnauthenticatedQuota::new(UNAUTHENTICATED_MAX), GracefulShutdown::new());
+    let quota = UnauthenticatedQuota::new(UNAUTHENTICATED_MAX);
+    let open = watch::Sender::new(());
     loop {
         let stream = tokio::select! {
             () = closed(api.closing.clone()) => break,
             stream = next_connection(&socket) => stream,
         };
         let Ok(addr) = stream.peer_addr() else { continue };
-        let authenticating = Box::pin(Arc::clone(&server).authenticate(stream, addr, open.watcher()));
+        let authenticating = Box::pin(Arc::clone(&server).authenticate(stream, addr, open.subscribe()));
         let admitted = quota.admit(addr, timeout(UNAUTHENTICATED_LIFETIME, authenticating));
-        let (api, shutdown) = (api.clone(), open.watcher());
+        let (api, shutdown) = (api.clone(), open.subscribe());
         tokio::spawn(async move {
             if let Some(Ok(Some(session))) = admitted.await {
                 session.serve(&api, shutdown).await;
             }
         });
     }
-    open.shutdown().await;
+    open.send_replace(());
+    open.closed().await;
 }
 
 impl Server {
@@ -131,7 +132,7 @@ impl Server {
         self: Arc<Self>,
         stream: TcpStream,
         addr: SocketAddr,
-        shutdown: Watcher,
+        shutdown: watch::Receiver<()>,
     ) -> Option<Session> {
         let handshake = self.handshake(stream).await;
         let stream =
@@ -152,11 +153,12 @@ impl Server {
         }
     }
 
-    async fn handshake(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    async fn handshake(&self, stream: TcpStream) -> io::Result<LimitedStream> {
         stream.set_nodelay(true)?;
         setsockopt(&stream, sockopt::KeepAlive, &true)?;
         setsockopt(&stream, sockopt::TcpKeepIdle, &KEEPALIVE_IDLE_SECONDS)?;
-        self.acceptor()?.accept(stream).await
+        let acceptor = self.acceptor()?;
+        accept_limited(&acceptor, stream).await
     }
 
     /// Returns the TLS configuration for the current user CA. Fails if this node is not a manager or there are no
@@ -211,8 +213,9 @@ impl Session {
     /// The HTTP server gets one end of an in-memory pipe instead of the TLS stream. This function therefore keeps the
     /// TLS stream, and can close it even after an HTTP upgrade (as for `exec`) has moved the pipe to another tokio
     /// task.
-    async fn serve(self, api: &Api, shutdown: Watcher) {
-        let Self { stream, fingerprint, router, permit } = self;
+    async fn serve(self, api: &Api, shutdown: watch::Receiver<()>) {
+        let Self { mut stream, fingerprint, router, permit } = self;
+        lift_byte_limit(&mut stream);
         let Ok(replicated) = api.cluster.manager() else { return };
         let (inner, outer) = tokio::io::duplex(BUFFER_BYTES);
         let service = router.map_request(move |mut request: Request| {
@@ -230,7 +233,7 @@ impl Session {
 
 /// Copies bytes in both directions until the server has finished sending. The client may half-close the connection
 /// earlier, as `exec` does at the end of standard input.
-async fn relay(client: TlsStream<TcpStream>, server: DuplexStream) -> io::Result<()> {
+async fn relay(client: LimitedStream, server: DuplexStream) -> io::Result<()> {
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_server, mut to_server) = tokio::io::split(server);
     let requests = async {

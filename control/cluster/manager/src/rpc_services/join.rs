@@ -4,31 +4,84 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use axum::body::{Body, to_bytes};
+use axum::extract::State;
+use axum::middleware::Next;
 use mesh_core::command::{JoinNode, Refusal, join_node, rejoin_node};
 use mesh_core::encryption::is_public;
 use mesh_core::id::NodeId;
 use mesh_core::object::{Cluster, Node, NodeDescription};
 use mesh_core::spec::{Availability, NodeSpec, Role};
-use mesh_core::store::Store;
+use mesh_core::store::{AuditRecord, Object, Store, Transaction, Write};
 use mesh_identity::TokenSecret;
 use mesh_raft::Raft;
 use mesh_rpc::clock::now;
-use mesh_rpc::envelope;
 use mesh_rpc::proto::join_server::Join;
 use mesh_rpc::proto::{JoinRequest, JoinResponse};
+use mesh_rpc::{JOIN_MESSAGE_MAX, envelope};
+use prost::Message;
 use sha2::{Digest, Sha256};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
 use super::dispatcher::address;
 use super::managers::unreachable;
 use super::{certificates, transact_status};
-use crate::authorize::Caller;
+use crate::authorize::{Access, Caller};
 use crate::leader::managers;
 
 /// Timeout for the leader's test connection to a joining manager.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Delay before an unknown token is compared with the latest cluster state. The listener limits the number of concurrent
+/// calls, so this delay limits the rate at which clients without a token can cause Raft reads.
+const UNKNOWN_TOKEN_DELAY: Duration = Duration::from_millis(500);
+
+/// Length of the prefix of a gRPC message, in bytes.
+const GRPC_PREFIX: usize = 5;
+
+/// Rejects a `Join` call without a valid token on the manager that receives it. A forwarded call would run on the
+/// leader's high-priority threads, and share a connection with the nodes' sessions.
+pub async fn require_token(
+    State(raft): State<Raft>,
+    request: axum::extract::Request,
+    next: Next,
+) -> axum::response::Response {
+    if Access::of(request.uri().path()) != Some(Access::Anyone) {
+        return next.run(request).await;
+    }
+    let (head, body) = request.into_parts();
+    match check_token(&raft, body).await {
+        Ok(body) => next.run(axum::extract::Request::from_parts(head, body)).await,
+        Err(status) => status.into_http(),
+    }
+}
+
+/// Reads the body of a `Join` call and returns it. Fails unless the body contains a valid token.
+async fn check_token(raft: &Raft, body: Body) -> Result<Body, Status> {
+    let invalid =
+        |error: &dyn std::error::Error| Status::invalid_argument(format!("invalid join request: {error}"));
+    let body = to_bytes(body, GRPC_PREFIX + JOIN_MESSAGE_MAX).await.map_err(|error| invalid(&error))?;
+    let request =
+        JoinRequest::decode(body.get(GRPC_PREFIX..).unwrap_or_default()).map_err(|error| invalid(&error))?;
+    let check = |store: Store| authenticate_join_token(cluster_of(&store)?, &request.secret);
+    if check(raft.store()).is_err() {
+        sleep(UNKNOWN_TOKEN_DELAY).await;
+        check(read_store(raft).await?)?;
+    }
+    Ok(body.into())
+}
+
+async fn read_store(raft: &Raft) -> Result<Store, Status> {
+    raft.read().await.map_err(|error| Status::unavailable(error.to_string()))
+}
+
+fn cluster_of(store: &Store) -> Result<&Cluster, Status> {
+    Ok(store
+        .cluster()
+        .ok_or_else(|| Status::unavailable("this manager has not received the cluster state yet"))?)
+}
 
 /// The server of the `Join` service.
 pub struct JoinService {
@@ -43,10 +96,8 @@ impl Join for JoinService {
         let rejoin = request.extensions().get::<Caller>().map(|caller| caller.node);
         let source = crate::forward::source(&request).map(|source| source.addr);
         let request = request.into_inner();
-        let store = self.raft.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        let cluster = store
-            .cluster()
-            .ok_or_else(|| Status::unavailable("this manager has not received the cluster state yet"))?;
+        let store = read_store(&self.raft).await?;
+        let cluster = cluster_of(&store)?;
         let role = authenticate_join_token(cluster, &request.secret)?;
         if role == Role::Manager {
             check_reachable(&request.manager_addr).await?;
@@ -85,16 +136,37 @@ impl JoinService {
     async fn add(&self, node: &JoinNode, rejoin: bool) -> Result<(), Status> {
         let reachable = self.raft.reachable_managers().await;
         let change = |store: &Store| {
-            let node = node.clone();
-            let transaction = if rejoin {
-                rejoin_node(store, node, &reachable, now())
+            let (action, transaction) = if rejoin {
+                ("rejoin", rejoin_node(store, node.clone(), &reachable, now()))
             } else {
-                join_node(store, node, now())
+                ("join", join_node(store, node.clone(), now()))
             };
-            transaction.map(Some).map_err(refused)
+            Ok(Some(audited(transaction.map_err(refused)?, store, node, action)))
         };
         self.raft.transact(change).await.map_err(transact_status)
     }
+}
+
+/// Adds the audit record of a join to `transaction`. The record's user is the token, so that the holder of a token can
+/// displace only the records of joins.
+fn audited(mut transaction: Transaction, store: &Store, node: &JoinNode, action: &str) -> Transaction {
+    // Record the stored host name, because the request can claim the name of another node.
+    let written = transaction.writes.iter().find_map(|write| match write {
+        Write::Put { object: Object::Node(written), .. } => Some(written),
+        _ => None,
+    });
+    let name = written.or_else(|| store.node(node.id)).map(|stored| stored.description.hostname.clone());
+    transaction.writes.push(Write::Audit(AuditRecord {
+        at: transaction.at,
+        user: format!("token:{}", node.spec.role.as_str()),
+        node: node.source.unwrap_or(node.addr).to_string(),
+        action: action.to_owned(),
+        kind: "node".to_owned(),
+        id: node.id.to_string(),
+        name: name.unwrap_or_default(),
+        fields: Vec::new(),
+    }));
+    transaction
 }
 
 /// Returns a warning if `node` joins a plaintext cluster from a public address.

@@ -1,4 +1,4 @@
-//! Tests the timeouts for unauthenticated and unresponsive clients.
+//! Tests the limits for unauthenticated and unresponsive clients.
 
 use mesh_core::spec::Role;
 use mesh_identity::ReloadableTls;
@@ -58,4 +58,29 @@ async fn node_that_ignores_pings_is_disconnected() {
         tokio::time::timeout(Duration::from_mins(10), lifetime_of_silent(addr, tls.client_config().unwrap()));
     let gone = gone.await.expect("the server should close the connection");
     assert!(gone <= KEEP_ALIVE + KEEP_ALIVE_TIMEOUT + Duration::from_secs(1), "{gone:?}");
+}
+
+#[tokio::test]
+async fn only_unauthenticated_clients_have_byte_limit() {
+    let (addr, tls) = endpoint().await;
+    let anonymous = joiner_config(tls.trusted().join_token_root(), None).unwrap();
+    // The preface and settings, 160 KiB of frames of an unknown type, and a ping.
+    let ignored = [&b"\0\x40\0\xf0\0\0\0\0\0"[..], &[0; 16 << 10]].concat().repeat(10);
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    let sent = [&preface[..], &ignored, b"\0\0\x08\x06\0\0\0\0\0pingpong"].concat();
+    for (config, is_served) in [(anonymous, false), (tls.client_config().unwrap(), true)] {
+        let tcp = TcpStream::connect(addr).await.unwrap();
+        let mut stream =
+            TlsConnector::from(Arc::new(config)).connect(server_name(Role::Manager), tcp).await.unwrap();
+        let ping = async {
+            stream.write_all(&sent).await?;
+            stream.flush().await?;
+            let mut received = Vec::new();
+            while !received.ends_with(b"pingpong") {
+                received.push(stream.read_u8().await?);
+            }
+            io::Result::Ok(())
+        };
+        assert_eq!(ping.await.is_ok(), is_served);
+    }
 }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CONNECTION, CONTENT_TYPE};
+use axum::middleware::map_response;
+use axum::response::Response;
 use axum::routing::get;
 use bytes::Bytes;
 use prometheus_client::encoding::prometheus_text::CONTENT_TYPE as TEXT;
@@ -37,7 +39,9 @@ pub async fn serve<F: Future<Output = String> + Send + 'static>(
     let Some(listener) = stop.run_until_cancelled(listen(addr)).await else { return };
     let cache = Arc::new(ScrapeCache { scrape, last: Mutex::default() });
     let handler = async move || ([(CONTENT_TYPE, TEXT)], cache.text().await);
-    let router = Router::new().route("/metrics", get(handler));
+    // Serve one request per connection, which limits the bytes that a client can send.
+    let close = async |response: Response| ([(CONNECTION, "close")], response);
+    let router = Router::new().route("/metrics", get(handler)).layer(map_response(close));
     crate::http::serve(listener, CONNECTIONS_MAX, router, stop.cancelled_owned()).await;
 }
 
