@@ -138,7 +138,6 @@ impl Devices {
 
     /// Creates the VXLAN device, replacing any existing one, and brings it up.
     pub async fn add_overlay(&self, overlay: OverlayDevice) -> Result<(), DeviceError> {
-        self.netlink.restrict_port_to_root(Some(overlay.port)).await?;
         self.netlink.delete_link(interface_names::OVERLAY).await?;
         let device = Vxlan { name: interface_names::OVERLAY, port: overlay.port, mtu: overlay.mtu.into() };
         self.netlink.add_vxlan(&device).await?;

@@ -51,15 +51,19 @@ async fn host_processes_cannot_forge_tunnel_packets() {
         };
         netns.run(send).unwrap().map_err(|error| error.kind())
     };
+    // Without IPsec, the eBPF program sees every datagram, so the node has no routing rule.
+    send(1000, 4789).unwrap();
+    shell(&netns, "ip xfrm policy add dst 198.51.100.1 dir out action block").unwrap();
+    world.nodes[0].dataplane().resync().await.unwrap();
     assert_eq!(send(1000, 4789), Err(std::io::ErrorKind::PermissionDenied));
     assert!(send(1000, 4790).is_ok() && send(0, 4790).is_ok());
     let dropped = async || world.nodes[0].drops("forged-tunnel").await;
-    assert_eq!(dropped().await, 0);
+    assert_eq!(dropped().await, 1);
     // A routing rule blocks the VXLAN port, but there are two ways around the rule. Root is exempt, and other users can
     // bind their socket to an interface. Send forged VXLAN packets in both ways. The eBPF program must drop all of
     // them.
     let (broadcast, multicast) = (Ipv4Addr::BROADCAST, Ipv4Addr::new(224, 0, 0, 1));
-    for (count, (user, to)) in (1..).zip([(1000, other), (1000, broadcast), (1000, multicast), (0, other)]) {
+    for (count, (user, to)) in (2..).zip([(1000, other), (1000, broadcast), (1000, multicast), (0, other)]) {
         let send = || {
             let socket = std::net::UdpSocket::bind("0.0.0.0:0")?;
             socket.set_broadcast(true)?;

@@ -1,9 +1,15 @@
 //! Policy routing rule that blocks non-root users from sending to the overlay's UDP port.
+//!
+//! Other nodes accept such datagrams as this node's tunnel traffic. The `uplink_egress` program drops them, so the rule
+//! is needed only where they can avoid that program. Any rule slows down all route lookups until the next reboot.
+
+use std::net::Ipv4Addr;
 
 use futures_util::TryStreamExt;
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope, RouteType};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange, RuleUidRange};
 use netlink_packet_route::{AddressFamily, IpProtocol};
-use rtnetlink::IpVersion;
+use rtnetlink::{IpVersion, RouteMessageBuilder};
 
 use super::{Netlink, NetlinkError};
 use crate::interface_names;
@@ -12,10 +18,18 @@ use crate::interface_names;
 /// after the lookup in the `local` table (priority 0) and before the lookup in the `main` table (priority 32766).
 const PRIORITY: u32 = 4789;
 
+/// Maximum number of routes to inspect. A node with more routes gets the rule, so that they are not listed again.
+const MAX_ROUTES: usize = 1024;
+
 impl Netlink {
-    /// Prohibits non-root users from sending UDP datagrams to `port` on other hosts, replacing any earlier restriction.
-    /// `None` removes the restriction. Packets that the kernel generates count as root's.
-    pub async fn restrict_port_to_root(&self, port: Option<u16>) -> Result<(), NetlinkError> {
+    /// Prohibits non-root users from sending UDP datagrams to `port` on other hosts, if the programs on `uplinks` could
+    /// miss such a datagram. An existing restriction stays, because removing it would not restore the kernel's faster
+    /// lookups. `None` removes the restriction. Packets that the kernel generates count as root's.
+    pub async fn restrict_port_to_root(
+        &self,
+        port: Option<u16>,
+        uplinks: &[String],
+    ) -> Result<(), NetlinkError> {
         let refused = |error| {
             NetlinkError::new(
                 "update the routing rule that lets only root send to the overlay's UDP port".to_owned(),
@@ -28,13 +42,50 @@ impl Netlink {
         for old in present.iter().filter(|old| Some(**old) != port) {
             self.handle.rule().del(root_only_rule(*old)).execute().await.map_err(refused)?;
         }
-        if let Some(port) = port.filter(|port| !present.contains(port)) {
+        if let Some(port) = port.filter(|port| !present.contains(port))
+            && self.can_avoid_uplinks(uplinks).await.unwrap_or(true)
+        {
             let mut request = self.handle.rule().add();
             *request.message_mut() = root_only_rule(port);
             request.execute().await.map_err(refused)?;
         }
         Ok(())
     }
+
+    /// Returns whether IPsec or a route in any table can hide a datagram from the programs on `uplinks`. Returns `None`
+    /// if that is unknown.
+    async fn can_avoid_uplinks(&self, uplinks: &[String]) -> Option<bool> {
+        let mut indexes = Vec::new();
+        for name in uplinks {
+            indexes.extend(self.find_link(name).await.ok()?.map(|link| link.index));
+        }
+        let routes = self.handle.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
+        let mut routes = std::pin::pin!(routes);
+        let mut count = 0;
+        let mut found = self.has_ipsec_policies();
+        while let Some(route) = routes.try_next().await.ok()? {
+            count += 1;
+            found |= count > MAX_ROUTES || avoids_uplinks(&route, &indexes);
+        }
+        Some(found)
+    }
+}
+
+/// Returns whether `route` encapsulates packets, or leads to a gateway on an interface that is not in `uplinks`. A route
+/// without a gateway does not count, because a socket that is bound to its interface bypasses the rule.
+fn avoids_uplinks(route: &RouteMessage, uplinks: &[u32]) -> bool {
+    let encapsulates =
+        |all: &[RouteAttribute]| all.iter().any(|it| matches!(it, RouteAttribute::EncapType(_)));
+    let uses_uplinks = route.attributes.iter().any(|attribute| match attribute {
+        RouteAttribute::Oif(index) => uplinks.contains(index),
+        RouteAttribute::MultiPath(hops) => {
+            hops.iter().all(|hop| uplinks.contains(&hop.interface_index) && !encapsulates(&hop.attributes))
+        }
+        _ => false,
+    });
+    let is_direct = matches!(route.header.scope, RouteScope::Link | RouteScope::Host);
+    route.header.kind == RouteType::Unicast
+        && (encapsulates(&route.attributes) || !(is_direct || uses_uplinks))
 }
 
 fn root_only_rule(port: u16) -> RuleMessage {
