@@ -8,7 +8,7 @@ use std::sync::mpsc;
 
 use aya::maps::{HashMap, MapData};
 use mesh_abi::addressing::INGRESS_VNI;
-use mesh_abi::conntrack::{CLOSED_LIMIT, Direction, Flow, FlowKey, SECOND, State, TCP, Tuple};
+use mesh_abi::conntrack::{CLOSED_LIMIT, Direction, Flow, FlowKey, Kind, SECOND, State, TCP, Tuple};
 use mesh_abi::{Be16, Be32};
 use mesh_dataplane::netns::Netns;
 
@@ -170,4 +170,32 @@ async fn full_table_loses_only_fake_connections() {
     }
     node.wait_expired(before + u64::from(FORWARDED) + 1).await;
     assert_eq!([real, fake, relayed].map(|key| flows.get(&key, 0).is_ok()), [true, false, true]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn closed_connections_expire_after_time_wait() {
+    /// Number of connections in each case, which fills several batches.
+    const COUNT: u16 = 100;
+    let world = World::with_service(1, 1).await;
+    let node = &world.nodes[0];
+    let now = wait_for_uptime(CLOSED_LIMIT).await;
+    let cases = [(Kind::Vip, [30, 70], true), (Kind::Egress, [70, 70], true), (Kind::Vip, [70, 70], false)];
+    let mut maps = mesh_abi::map::FLOW_MAPS.map(|name| Flows::try_from(node.map(name)).unwrap());
+    for (vni, (kind, idle, _)) in (1..).zip(cases) {
+        for port in 1..=COUNT {
+            let sent = Tuple { sport: Be16::new(port), ..Tuple::default() };
+            for (tuple, idle) in [sent, sent.reversed()].into_iter().zip(idle) {
+                let closed = Flow { state: State::Closing as u8, kind: kind as u8, ..Flow::default() };
+                let flow = Flow { rewrite: tuple, partner_vni: vni, seen: now - idle * SECOND, ..closed };
+                for map in &mut maps {
+                    map.insert(FlowKey::new(vni, tuple, TCP), flow, 0).unwrap();
+                }
+            }
+        }
+    }
+    node.wait_expired(6 * u64::from(COUNT)).await;
+    for (vni, (kind, idle, stays)) in (1..).zip(cases) {
+        let left = maps.each_ref().map(|map| map.keys().flatten().filter(|key| key.vni == vni).count());
+        assert_eq!(left, [if stays { 2 * usize::from(COUNT) } else { 0 }; 3], "{kind:?} {idle:?}");
+    }
 }

@@ -1,4 +1,4 @@
-//! Tests that a task cannot use checksum offload to change a packet after the programs have checked it.
+//! Tests packets with checksum and segmentation offload.
 
 use std::net::UdpSocket;
 use std::os::fd::AsRawFd;
@@ -7,8 +7,8 @@ use mesh_abi::addressing::task_mac;
 use mesh_abi::drop::DropReason;
 use nix::libc;
 
-use crate::traffic::{TIMEOUT, checksum, frames};
-use crate::world::{CLIENT, World, shell};
+use crate::traffic::{TIMEOUT, checksum, frames, tcp, tcp_server};
+use crate::world::{CLIENT, TARGET, VIP, World, shell};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn task_cannot_overwrite_port_with_offloaded_checksum() {
@@ -41,4 +41,42 @@ async fn task_cannot_overwrite_port_with_offloaded_checksum() {
     let (_, from) = server.recv_from(&mut flags).unwrap();
     assert_eq!(flags, [0], "the forged packet arrived from {from}");
     assert_eq!(world.nodes[0].drops(DropReason::name(DropReason::ForgedOffload)).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stream_needs_vxlan_device_only_if_task_forwards_it() {
+    const SIZE: usize = 16 << 20;
+    let world = World::with_service(2, 1).await;
+    tcp_server(&world.task(1).netns, TARGET, "task");
+    tcp_server(&world.client, 81, "outside");
+    let forward = format!(
+        "cd /proc/sys/net/ipv4; echo 1 >ip_forward; echo 0 | tee conf/*/send_redirects
+         nft 'table ip f {{ chain i {{ type nat hook prerouting priority 0; tcp dport 81 dnat to {CLIENT}; }}
+                            chain o {{ type nat hook postrouting priority 0; masquerade; }}; }}'"
+    );
+    shell(&world.task(1).netns, &forward).unwrap();
+    let received = || {
+        [0, 1].map(|node: usize| {
+            let read = || std::fs::read_to_string("/proc/thread-self/net/dev");
+            let table = world.nodes[node].netns.run(read).unwrap().unwrap();
+            table
+                .split_once("mesh-vx:")
+                .unwrap()
+                .1
+                .split_whitespace()
+                .next()
+                .unwrap()
+                .parse::<usize>()
+                .unwrap()
+        })
+    };
+    for node in &world.nodes {
+        node.disable_decap_flag();
+    }
+    for (port, expected) in [(TARGET, [false, false]), (81, [true, false])] {
+        let before = received();
+        assert!(tcp(&world.task(2).netns, (VIP, port)).unwrap().echo(SIZE).unwrap());
+        let bytes = [0, 1].map(|node| received()[node] - before[node]);
+        assert_eq!(bytes.map(|bytes| bytes > SIZE / 2), expected, "port {port}: {bytes:?}");
+    }
 }

@@ -12,8 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use aya::maps::{Map, MapData};
+use aya::maps::{Array, Map, MapData};
 use ipnet::IpNet;
+use mesh_abi::net::{NodeConfig, WITHOUT_DECAP_FLAG};
 use mesh_dataplane::desired::{
     Balancing, DesiredState, Encryption, Endpoint, EndpointId, IngressReply, LocalEndpoint, LocalNode,
     Location, Network, Protocol, PublishedPort, Vip, Vni,
@@ -108,6 +109,13 @@ impl Node {
     pub fn map(&self, name: &str) -> Map {
         let path = self.run_dir.join("bpf/maps").join(name);
         Map::from_map_data(MapData::from_pin(path).unwrap()).unwrap()
+    }
+
+    /// Makes the programs behave as on a kernel without `BPF_F_ADJ_ROOM_DECAP_L4_UDP`, such as Debian 13's.
+    pub fn disable_decap_flag(&self) {
+        let mut map = Array::<_, NodeConfig>::try_from(self.map("CONFIG")).unwrap();
+        let config = map.get(&0, 0).unwrap();
+        map.set(0, NodeConfig { flags: config.flags | WITHOUT_DECAP_FLAG, ..config }, 0).unwrap();
     }
 
     pub fn dataplane(&self) -> &Dataplane {

@@ -74,19 +74,13 @@ impl<K: Pod, V: Pod> Hash<K, V> {
             .map_err(BpfMapError::new("read", map::READ_SECTIONS))
     }
 
-    /// Removes `key`, and returns whether it was present.
-    pub fn take(&mut self, key: &K) -> Result<bool, BpfMapError> {
-        match self.map.remove(key) {
-            Ok(()) => Ok(true),
-            Err(MapError::KeyNotFound | MapError::ElementNotFound) => Ok(false),
-            Err(MapError::SyscallError(error)) if error.io_error.kind() == ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(BpfMapError::new("write", self.name)(error)),
-        }
-    }
-
     /// Removes `key` if it is present.
     pub fn remove(&mut self, key: &K) -> Result<(), BpfMapError> {
-        self.take(key).map(drop)
+        match self.map.remove(key) {
+            Ok(()) | Err(MapError::KeyNotFound | MapError::ElementNotFound) => Ok(()),
+            Err(MapError::SyscallError(error)) if error.io_error.kind() == ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(BpfMapError::new("write", self.name)(error)),
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use aya::Pod;
 use aya::maps::{IterableMap, MapData, MapType, RingBuf};
+use mesh_abi::expiry::Expiry;
 use mesh_abi::policy::{PolicyQuery, QUERY_OFFSET};
 use nix::libc;
 use tokio::io::Interest;
@@ -225,14 +226,34 @@ fn run(program: BorrowedFd<'_>, mut frame: [u8; 64]) -> io::Result<u32> {
     // Set the Ethernet type to IPv4. The kernel derives the packet's protocol from this field, and keeps that protocol
     // if the packet is redirected to an interface without Ethernet headers.
     frame[12..14].copy_from_slice(&0x0800_u16.to_be_bytes());
+    run_in_place(program, &mut frame, false)
+}
+
+/// Runs [`mesh_abi::program::EXPIRE_FLOWS`] on up to [`mesh_abi::expiry::EXPIRY_BATCH`] records, and returns them with
+/// their results.
+pub fn run_expiries(program: BorrowedFd<'_>, batch: impl Iterator<Item = Expiry>) -> io::Result<Vec<Expiry>> {
+    let mut frame: Vec<_> = std::iter::once(Expiry::default()).chain(batch).collect();
+    run_in_place(program, &mut frame, true)?;
+    Ok(frame.split_off(1))
+}
+
+/// Runs a traffic control program once on the bytes of `frame`, and returns the program's result. With `copies_back`,
+/// `frame` receives the program's changes, and the call fails if the program has extended the frame.
+fn run_in_place<T: Pod>(program: BorrowedFd<'_>, frame: &mut [T], copies_back: bool) -> io::Result<u32> {
+    let size = u32::try_from(size_of_val(frame)).map_err(io::Error::other)?;
     let mut attr = RunAttr {
         prog_fd: program.as_raw_fd().cast_unsigned(),
-        data_size_in: 64,
+        data_size_in: size,
         data_in: address(frame.as_mut_ptr()),
         ..RunAttr::default()
     };
-    // SAFETY: `attr` has the kernel's layout, and both `attr` and `frame` outlive the call. No context is passed, so
-    // the kernel writes no field after `duration`.
+    if copies_back {
+        attr.data_size_out = size;
+        attr.data_out = attr.data_in;
+    }
+    // SAFETY: `attr` has the kernel's layout, and both `attr` and `frame` outlive the call. The kernel writes at most
+    // `size` bytes to `frame`, and a `Pod` is valid for any bit pattern. No context is passed, so the kernel writes no
+    // field after `duration`.
     if unsafe { libc::syscall(libc::SYS_bpf, PROG_RUN, &raw mut attr, size_of::<RunAttr>()) } < 0 {
         return Err(io::Error::last_os_error());
     }

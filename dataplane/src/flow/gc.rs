@@ -2,18 +2,22 @@
 //!
 //! A flow is deleted once it has been idle for longer than the timeout for its protocol and state. An established TCP
 //! connection is not deleted while the local task still has a socket for it, however long it has been idle.
-//! Flows of removed tasks expire early. After each pass, the collector renews the [`budgets`].
+//! Flows of removed tasks expire early. Each pass walks each map once. The walk deletes flows in
+//! [batches](mesh_abi::expiry), and counts the remaining flows to renew the [`budgets`].
 
 use std::collections::HashMap as Remembered;
 use std::error::Error;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use aya::programs::ProgramFd;
 use mesh_abi::addressing::{LOOPBACK_CLIENT, TASK_CLIENT};
 use mesh_abi::budget::Owner;
 use mesh_abi::conntrack::{self, Direction, Flow, FlowKey, Kind, SECOND, State, TCP, idle_limit};
+use mesh_abi::expiry::{EXPIRY_BATCH, Expiry};
 use mesh_abi::net::NodeAddress;
 use mesh_abi::{Be32, map};
 use mesh_process::essential;
@@ -26,6 +30,7 @@ use super::connection_counts::Recount;
 use super::task_sockets::{SocketState, TaskSockets};
 use crate::bpf::maps::Hash;
 use crate::bpf::pins::{BpfMapError, Pins};
+use crate::bpf::sys::run_expiries;
 use crate::clock::monotonic_now;
 use crate::desired::DesiredState;
 use crate::map_usage::FlowTable;
@@ -55,8 +60,9 @@ const FAKE_CONNECTIONS_MIN: u32 = 256;
 /// exceeded its idle timeout, but whose flow was found to be still in use.
 const RECHECK_AFTER: u64 = 60 * SECOND;
 
-/// Maximum number of timed-out entries that one scan of a map gathers for deletion.
-const BATCH_SIZE: usize = 16_384;
+/// Idle timeout in nanoseconds for a closed connection to a task. The entries must outlast the task's TIME-WAIT socket,
+/// which Linux keeps for 60 s. Its timer can be 4 s late, and [`Flow::seen`] can be 1 s old.
+const TIME_WAIT_TIMEOUT: u64 = 65 * SECOND;
 
 /// Usage of one conntrack map.
 #[derive(Debug, Clone)]
@@ -78,34 +84,37 @@ pub struct Collector {
 }
 
 impl Collector {
-    /// Starts the conntrack garbage collection thread.
+    /// Starts the conntrack garbage collection thread. `program` is [`mesh_abi::program::EXPIRE_FLOWS`].
     pub fn start(
         pins: &Pins,
+        program: ProgramFd,
         applied: watch::Receiver<Applied>,
     ) -> Result<Self, Box<dyn Error + Send + Sync>> {
         let stop = Arc::new(AtomicBool::new(false));
         let collected = Arc::new(AtomicU64::new(0));
-        let maps = map::FLOW_MAPS.into_iter().map(|name| FlowMap::open(pins, name));
+        let maps = (0..).zip(map::FLOW_MAPS).map(|(table, name)| FlowMap::open(pins, table, name));
         let (mut maps, mut tasks) = (maps.collect::<Result<Vec<_>, _>>()?, TaskSockets::new(applied.clone()));
         let usages = maps.iter().map(|map| map.usage.clone()).collect();
         let (stopped, count) = (Arc::clone(&stop), Arc::clone(&collected));
         let pins = pins.clone();
-        let capacity =
-            u64::from(pins.entries(map::FLOWS).ok_or("cannot read the capacity of the FLOWS map")?);
         let thread = thread::Builder::new().name("flow-gc".to_owned()).spawn(move || {
             let _guard = essential::Guard("conntrack garbage collector");
             let (mut blocked, mut previous) = (Vec::new(), monotonic_now());
             while !stopped.load(Ordering::Relaxed) {
                 let now = monotonic_now();
                 let state = applied.borrow().state.clone();
-                match pass(&mut maps, &mut tasks, state.as_ref(), &blocked, now) {
-                    Ok(gone) => {
-                        count.fetch_add(gone, Ordering::Relaxed);
-                    }
-                    Err(error) => tracing::warn!(%error, "cannot delete expired conntrack entries"),
-                }
-                blocked = recount(&pins, capacity, state.as_deref()).unwrap_or_else(|error| {
-                    tracing::warn!(%error, "cannot renew the budgets and counts of the connection table");
+                let timeouts = Timeouts {
+                    tasks_loaded: tasks.begin(),
+                    under_pressure: false,
+                    state: state.as_deref(),
+                    blocked: &blocked,
+                };
+                let mut pass = Pass { program: &program, tasks: &mut tasks, timeouts, now, deleted: 0 };
+                let result = pass.run(&pins, &mut maps);
+                count.fetch_add(pass.deleted, Ordering::Relaxed);
+                tasks.end();
+                blocked = result.unwrap_or_else(|error| {
+                    tracing::warn!(%error, "cannot delete expired conntrack entries and renew their budgets");
                     Vec::new()
                 });
                 if let Err(error) = allowances::report(&pins, state.as_deref(), previous) {
@@ -151,64 +160,172 @@ impl Drop for Collector {
     }
 }
 
-/// Walks `FLOWS` once to renew the budgets and the connection counts of backends. Returns the addresses of the blocked
-/// clients, except those on this node, for whose connections the programs never search.
-fn recount(pins: &Pins, capacity: u64, state: Option<&DesiredState>) -> Result<Vec<Be32>, BpfMapError> {
-    let (mut census, mut counts) = (Census::new(capacity), Recount::start(pins)?);
-    Hash::open(pins, map::FLOWS)?.walk(|key: FlowKey, flow: Flow| {
-        if flow.direction == Direction::Forward as u8 {
-            census.add_flow(&key, &flow);
-            counts.add(&key, &flow);
-        }
-        true
-    })?;
-    let blocked = budgets::grant(pins, &census, state)?;
-    counts.write()?;
-    let own = Hash::<Be32, NodeAddress>::open(pins, map::NODE_ADDRESSES)?;
-    let clients =
-        blocked.iter().filter(|owner| owner.group() == Owner::CLIENTS).map(|owner| Be32::new(owner.id));
-    Ok(clients.filter(|it| !matches!(*it, LOOPBACK_CLIENT | TASK_CLIENT) && own.get(it).is_none()).collect())
-}
-
-/// Deletes every flow that has ended, and returns the number of deleted entries.
-fn pass(
-    maps: &mut [FlowMap],
-    tasks: &mut TaskSockets,
-    state: Option<&Arc<DesiredState>>,
-    blocked: &[Be32],
-    now: u64,
-) -> Result<u64, BpfMapError> {
-    let tasks_loaded = tasks.begin();
-    let delete = |map: &mut FlowMap| {
-        map.tasks_loaded = tasks_loaded;
-        map.state = state.cloned();
-        blocked.clone_into(&mut map.blocked);
-        map.still_in_use.retain(|_, since| now.saturating_sub(*since) < RECHECK_AFTER);
-        map.delete_idle(now, tasks)
-    };
-    let deleted = maps.iter_mut().map(delete).sum();
-    tasks.end();
-    deleted
-}
-
 struct FlowMap {
     map: Hash<FlowKey, Flow>,
+    /// Index of the map in [`map::FLOW_MAPS`].
+    table: u8,
     usage: TableUsage,
-    /// Half of the map's capacity, or `usize::MAX` for an LRU map. Closed flows expire early while the map has more
-    /// entries than this.
-    half: usize,
-    /// Whether the map was more than half full in the last garbage collection pass.
+    /// Whether this is `FLOWS`, and the last pass found it more than half full. The other maps evict entries instead.
     under_pressure: bool,
-    /// Whether the list of local tasks has been loaded. The garbage collector needs the list to check whether a task
-    /// still has a socket for a flow.
-    tasks_loaded: bool,
-    /// The applied state at the start of the current pass.
-    state: Option<Arc<DesiredState>>,
-    /// The outside clients that were at their limit after the previous pass.
-    blocked: Vec<Be32>,
     /// Conntrack entries that have timed out but were kept because their flow is still in use. Each value is the time
     /// at which the flow was found to be in use.
     still_in_use: Remembered<FlowKey, u64>,
+}
+
+impl FlowMap {
+    fn open(pins: &Pins, table: u8, name: &'static str) -> Result<Self, Box<dyn Error + Send + Sync>> {
+        let limit = pins.entries(name).ok_or("cannot read the capacity of a conntrack map")?.into();
+        let usage = TableUsage { table: FlowTable::name_of(name), limit, entries: Arc::default() };
+        Ok(Self {
+            map: Hash::open(pins, name)?,
+            table,
+            usage,
+            under_pressure: false,
+            still_in_use: Remembered::new(),
+        })
+    }
+}
+
+/// An entry that waits for its batch to be deleted.
+struct Candidate {
+    expiry: Expiry,
+    flow: Flow,
+    /// Whether this is a connection to a published port that the task has never accepted.
+    is_fake: bool,
+}
+
+/// One garbage collection pass, which covers all conntrack maps.
+struct Pass<'a> {
+    program: &'a ProgramFd,
+    tasks: &'a mut TaskSockets,
+    timeouts: Timeouts<'a>,
+    now: u64,
+    /// Number of entries deleted so far.
+    deleted: u64,
+}
+
+impl Pass<'_> {
+    /// Deletes every flow that has ended, and renews the budgets and the connection counts of backends. Returns the
+    /// addresses of the blocked clients, except those on this node, for whose connections the programs never search.
+    fn run(&mut self, pins: &Pins, maps: &mut [FlowMap]) -> Result<Vec<Be32>, BpfMapError> {
+        let [flows, evicting @ ..] = maps else { return Ok(Vec::new()) };
+        let mut census = Census::new(flows.usage.limit);
+        let mut counts = Recount::start(pins)?;
+        let found = self.sweep(flows, |key, flow| {
+            if flow.direction == Direction::Forward as u8 {
+                census.add_flow(key, flow);
+                counts.add(key, flow);
+            }
+        })?;
+        flows.under_pressure = found > flows.usage.limit / 2;
+        let blocked = budgets::grant(pins, &census, self.timeouts.state)?;
+        counts.write()?;
+        for map in evicting {
+            self.sweep(map, |_, _| ())?;
+        }
+        let own = Hash::<Be32, NodeAddress>::open(pins, map::NODE_ADDRESSES)?;
+        let clients =
+            blocked.iter().filter(|owner| owner.group() == Owner::CLIENTS).map(|owner| Be32::new(owner.id));
+        Ok(clients
+            .filter(|it| !matches!(*it, LOOPBACK_CLIENT | TASK_CLIENT) && own.get(it).is_none())
+            .collect())
+    }
+
+    /// Walks `flows` once, deletes the expired flows and calls `count` for each remaining entry. Returns the number of
+    /// entries before the deletions.
+    fn sweep(
+        &mut self,
+        flows: &mut FlowMap,
+        mut count: impl FnMut(&FlowKey, &Flow),
+    ) -> Result<u64, BpfMapError> {
+        self.timeouts.under_pressure = flows.under_pressure;
+        flows.still_in_use.retain(|_, since| self.now.saturating_sub(*since) < RECHECK_AFTER);
+        let deleted_before = self.deleted;
+        let mut kept = 0;
+        let mut keep = |key: &FlowKey, flow: &Flow| {
+            kept += 1;
+            count(key, flow);
+        };
+        let mut batch = Vec::new();
+        let mut fakes = Remembered::new();
+        let mut result = Ok(());
+        flows.map.walk(|key, flow| {
+            let cutoff = self.now.saturating_sub(self.timeouts.of(&key, &flow));
+            let expiry = Expiry { key, table: flows.table, is_gone: 0, deleted: 0, cutoff };
+            if flow.seen >= cutoff {
+                keep(&key, &flow);
+            } else if !needs_socket_check(&key, &flow) {
+                batch.push(Candidate { expiry, flow, is_fake: false });
+            } else if ![key, flow.partner(key.protocol)]
+                .iter()
+                .any(|key| flows.still_in_use.contains_key(key))
+            {
+                if let Some(candidate) = self.check_socket(&flows.map, expiry, flow) {
+                    batch.push(candidate);
+                } else {
+                    flows.still_in_use.insert(key, self.now);
+                    keep(&key, &flow);
+                }
+            } else {
+                keep(&key, &flow);
+            }
+            if batch.len() == EXPIRY_BATCH {
+                result = self.delete(&mut batch, &mut fakes, &mut keep);
+            }
+            result.is_ok()
+        })?;
+        let failed = BpfMapError::new("write", map::FLOW_MAPS[usize::from(flows.table)]);
+        result
+            .and_then(|()| self.delete(&mut batch, &mut fakes, &mut keep))
+            .map_err(|error| failed(error.into()))?;
+        flows.usage.entries.store(kept, Ordering::Relaxed);
+        for (client, _) in fakes.into_iter().filter(|(_, count)| *count >= FAKE_CONNECTIONS_MIN) {
+            FAKE_CONNECTIONS.reached(budgets::name(client, None));
+        }
+        Ok(kept + self.deleted - deleted_before)
+    }
+
+    /// Checks an idle entry of a connection that has not been closed. Returns `None` if the connection is still in use.
+    fn check_socket(&mut self, map: &Hash<FlowKey, Flow>, expiry: Expiry, flow: Flow) -> Option<Candidate> {
+        let key = &expiry.key;
+        let seen = map.get(&flow.partner(key.protocol)).map_or(0, |partner| partner.seen).max(flow.seen);
+        if seen >= expiry.cutoff {
+            return None;
+        }
+        // Such a connection counts as idle only because it may be fake. A task that does not listen on the port may
+        // forward the connection.
+        let is_only_suspect = flow.kind == Kind::Published as u8
+            && self.now.saturating_sub(seen) <= self.timeouts.by_state(key, &flow, false);
+        match self.tasks.state(key, &flow) {
+            SocketState::Open => None,
+            SocketState::Absent if is_only_suspect => None,
+            _ => Some(Candidate {
+                expiry,
+                flow,
+                is_fake: is_only_suspect && flow.flags & conntrack::ENDING == 0,
+            }),
+        }
+    }
+
+    /// Deletes the flows in `batch` and empties it. Calls `keep` for each entry whose flow has seen a recent packet, and
+    /// counts the deleted fake connections of each client in `fakes`.
+    fn delete(
+        &mut self,
+        batch: &mut Vec<Candidate>,
+        fakes: &mut Remembered<Owner, u32>,
+        mut keep: impl FnMut(&FlowKey, &Flow),
+    ) -> std::io::Result<()> {
+        let results = run_expiries(self.program.as_fd(), batch.iter().map(|it| it.expiry))?;
+        for (Candidate { flow, is_fake, .. }, result) in batch.drain(..).zip(results) {
+            self.deleted += u64::from(result.deleted);
+            if result.is_gone == 0 {
+                keep(&result.key, &flow);
+            } else if is_fake && result.deleted > 0 {
+                *fakes.entry(Owner::of(&result.key, &flow)).or_default() += 1;
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Returns whether the local task's sockets must be queried to find out if this TCP connection has ended.
@@ -217,102 +334,35 @@ fn needs_socket_check(key: &FlowKey, flow: &Flow) -> bool {
     proven && !flow.is_over() && flow.kind != Kind::Remote as u8
 }
 
-impl FlowMap {
-    fn open(pins: &Pins, name: &'static str) -> Result<Self, BpfMapError> {
-        let limit = pins.entries(name);
-        // Only the `FLOWS` map needs early expiry when it fills up. The other conntrack maps are LRU maps, from which
-        // the kernel evicts entries.
-        let capacity = limit.filter(|_| name == map::FLOWS);
-        let half = capacity.map_or(usize::MAX, |entries| entries as usize / 2);
-        let usage = TableUsage {
-            table: FlowTable::name_of(name),
-            limit: limit.unwrap_or_default().into(),
-            entries: Arc::default(),
-        };
-        let still_in_use = Remembered::new();
-        Ok(Self {
-            map: Hash::open(pins, name)?,
-            usage,
-            half,
-            under_pressure: false,
-            tasks_loaded: false,
-            state: None,
-            blocked: Vec::new(),
-            still_in_use,
-        })
-    }
+/// The conditions on which the idle timeouts depend.
+#[derive(Default)]
+struct Timeouts<'a> {
+    /// See [`FlowMap::under_pressure`].
+    under_pressure: bool,
+    /// Whether the list of local tasks has been loaded. The garbage collector needs the list to check whether a task
+    /// still has a socket for a flow.
+    tasks_loaded: bool,
+    /// The applied state at the start of the current pass.
+    state: Option<&'a DesiredState>,
+    /// The outside clients that were at their limit after the previous pass.
+    blocked: &'a [Be32],
+}
 
-    /// Deletes the expired flows in batches and returns the number of deleted entries.
-    fn delete_idle(&mut self, now: u64, tasks: &mut TaskSockets) -> Result<u64, BpfMapError> {
-        let (mut total, mut fakes) = (0, Remembered::<Owner, u32>::new());
-        loop {
-            let (mut seen, mut found, before) = (0, Vec::new(), total);
-            self.map.walk(|key, flow| {
-                seen += 1;
-                if self.is_idle(&key, &flow, now) && !self.still_in_use.contains_key(&key) {
-                    found.push((key, flow));
-                }
-                found.len() < BATCH_SIZE
-            })?;
-            for (key, flow) in &found {
-                let partner = flow.partner(key.protocol);
-                // Keep this timed-out conntrack entry if the entry for the flow's opposite direction was recently found
-                // to be in use.
-                if self.still_in_use.contains_key(&partner) {
-                    self.still_in_use.insert(*key, now);
-                    continue;
-                }
-                let Some(latest) = self.map.get(key) else { continue };
-                // Check the timeout again with the freshly read entry, because a packet may have refreshed it since the
-                // map was scanned.
-                let in_use = !self.is_idle(key, &latest, now) || self.is_in_use(&partner, now);
-                let is_suspect = || self.is_only_suspect(key, &latest, now);
-                let socket = (!in_use && needs_socket_check(key, flow)).then(|| tasks.state(key, flow));
-                if in_use
-                    || socket == Some(SocketState::Open)
-                    || (socket == Some(SocketState::Absent) && is_suspect())
-                {
-                    self.still_in_use.insert(*key, now);
-                    continue;
-                }
-                if latest.flags & conntrack::ENDING == 0 && socket.is_some() && is_suspect() {
-                    *fakes.entry(Owner::of(key, flow)).or_default() += 1;
-                }
-                total += u64::from(self.map.take(&partner)?) + u64::from(self.map.take(key)?);
-            }
-            if found.len() < BATCH_SIZE {
-                self.under_pressure = seen > self.half;
-                let left = (seen as u64).saturating_sub(total - before);
-                self.usage.entries.store(left, Ordering::Relaxed);
-                for (client, _) in fakes.into_iter().filter(|(_, count)| *count >= FAKE_CONNECTIONS_MIN) {
-                    FAKE_CONNECTIONS.reached(budgets::name(client, None));
-                }
-                return Ok(total);
-            }
+impl Timeouts<'_> {
+    /// Returns the idle timeout of an entry in nanoseconds.
+    fn of(&self, key: &FlowKey, flow: &Flow) -> u64 {
+        let timeout = self.by_state(key, flow, self.under_pressure);
+        let is_forwarded = flow.kind == Kind::Remote as u8 && key.protocol == TCP;
+        if is_forwarded && self.blocked.contains(&key.tuple.src) {
+            timeout.min(FORWARDED_TIMEOUT)
+        } else {
+            timeout
         }
     }
 
-    /// Returns whether the conntrack entry for `key` exists and has not exceeded its idle timeout.
-    fn is_in_use(&self, key: &FlowKey, now: u64) -> bool {
-        self.map.get(key).is_some_and(|flow| !self.is_idle(key, &flow, now))
-    }
-
-    /// Returns whether a connection to a published port counts as idle only because it may be fake. A task that does
-    /// not listen on the port may forward such a connection.
-    fn is_only_suspect(&self, key: &FlowKey, flow: &Flow, now: u64) -> bool {
-        let partner = self.map.get(&flow.partner(key.protocol));
-        let latest = Flow { seen: flow.seen.max(partner.map_or(0, |partner| partner.seen)), ..*flow };
-        flow.kind == Kind::Published as u8 && !self.has_timed_out(key, &latest, now, false)
-    }
-
-    /// Returns whether the entry has been idle for longer than its timeout.
-    fn is_idle(&self, key: &FlowKey, flow: &Flow, now: u64) -> bool {
-        self.has_timed_out(key, flow, now, self.under_pressure)
-            || is_forwarded_excess(key, flow, &self.blocked, now)
-    }
-
-    /// Implements [`Self::is_idle`]. `suspects_fakes` shortens the timeout of connections to published ports.
-    fn has_timed_out(&self, key: &FlowKey, flow: &Flow, now: u64, suspects_fakes: bool) -> bool {
+    /// Returns the idle timeout for a client below its limit. `suspects_fakes` shortens the timeout of connections to
+    /// published ports.
+    fn by_state(&self, key: &FlowKey, flow: &Flow, suspects_fakes: bool) -> u64 {
         let closed = flow.state == State::Closing as u8;
         let ending = key.protocol == TCP
             && (closed || (flow.state == State::Established as u8 && flow.flags & conntrack::ENDING != 0));
@@ -324,26 +374,20 @@ impl FlowMap {
         //   that list to check for an open socket before it deletes the flow.
         let may_expire_early =
             if flow.kind == Kind::Remote as u8 { self.under_pressure } else { self.tasks_loaded };
-        let exists = |id: u32| self.state.as_ref().is_none_or(|state| state.endpoints.contains_key(&id));
-        let idle = now.saturating_sub(flow.seen);
-        if idle > PRESSURE_TIMEOUT && self.tasks_loaded && may_be_abandoned(flow, suspects_fakes, exists) {
-            return true;
-        }
-        let limit = if ending && (flow.is_over() || may_expire_early) {
-            if closed && self.under_pressure { PRESSURE_TIMEOUT } else { conntrack::CLOSED_LIMIT }
-        } else {
+        let exists = |id: u32| self.state.is_none_or(|state| state.endpoints.contains_key(&id));
+        if self.tasks_loaded && may_be_abandoned(flow, suspects_fakes, exists) {
+            PRESSURE_TIMEOUT
+        } else if !(ending && (flow.is_over() || may_expire_early)) {
             idle_limit(key.protocol, flow.state, flow.flags)
-        };
-        idle > limit
+        } else if closed && self.under_pressure {
+            PRESSURE_TIMEOUT
+        } else if flow.is_over() && flow.kind != Kind::Egress as u8 {
+            // A server outside the cluster may keep a connection in TIME-WAIT for longer than Linux does.
+            TIME_WAIT_TIMEOUT
+        } else {
+            conntrack::CLOSED_LIMIT
+        }
     }
-}
-
-/// Returns whether `flow` is an idle connection that this node forwards for one of the `blocked` clients.
-fn is_forwarded_excess(key: &FlowKey, flow: &Flow, blocked: &[Be32], now: u64) -> bool {
-    flow.kind == Kind::Remote as u8
-        && key.protocol == TCP
-        && now.saturating_sub(flow.seen) > FORWARDED_TIMEOUT
-        && blocked.contains(&key.tuple.src)
 }
 
 /// Returns whether an open flow should expire early unless its task has a socket for it. `exists` returns whether an
@@ -374,8 +418,9 @@ mod tests {
         let cases =
             [(1, Kind::Remote, 61), (2, Kind::Remote, 61), (1, Kind::Published, 61), (1, Kind::Remote, 59)];
         let expired = cases.map(|(client, kind, idle)| {
-            let flow = Flow { kind: kind as u8, ..Flow::default() };
-            is_forwarded_excess(&key(client), &flow, &[Be32::new(1)], idle * SECOND)
+            let flow = Flow { kind: kind as u8, state: State::Established as u8, ..Flow::default() };
+            idle * SECOND
+                > Timeouts { blocked: &[Be32::new(1)], ..Timeouts::default() }.of(&key(client), &flow)
         });
         assert_eq!(expired, [true, false, false, false]);
     }

@@ -86,8 +86,8 @@ shared! {
         /// Handle of the flow's byte counter, or 0 if the flow has no counter. The handle encodes an index into
         /// [`crate::map::METERS`] and a direction bit.
         pub meter: u32,
-        /// Padding.
-        pub reserved: u32,
+        /// For a packet from a task: 1 if an IP socket has sent the packet, and 0 if the task has forwarded it.
+        pub has_socket: u32,
         /// The service map edge under which this flow's packets are counted.
         pub observed: ObservedFlow,
     }

@@ -448,7 +448,7 @@ pub const fn idle_limit(protocol: u8, state: u8, flags: u8) -> u64 {
 }
 
 /// Idle timeout of a closed TCP flow, in nanoseconds. The timeout also applies to a half-closed flow if the task no
-/// longer has a socket for that flow.
+/// longer has a socket for that flow. The daemon deletes closed connections to tasks sooner.
 pub const CLOSED_LIMIT: u64 = 120 * SECOND;
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 
 mod budgets;
 mod egress_ports;
+pub mod expiry;
 pub mod flow_cache;
 pub mod meter;
 pub mod ownership;

@@ -34,7 +34,7 @@ use mesh_abi::conntrack::{FlowKey, Tuple};
 use mesh_abi::policy::{PolicyQuery, QUERY_OFFSET, UNKNOWN_ENDPOINT};
 use mesh_abi::{Be16, counter::Path, drop::DropReason, probe::CHECK_VNI};
 
-use crate::conntrack::flow_cache;
+use crate::conntrack::{expiry, flow_cache};
 use crate::maps::PAUSED_UNTIL;
 use crate::packet::early_fragments;
 use crate::packet::skb::{Skb, now};
@@ -200,6 +200,14 @@ pub fn policy_verdict(ctx: TcContext) -> i32 {
     policy::answer(&query, to_host).cast_signed()
 }
 
+/// Deletes the idle flows that the frame lists. The daemon's garbage collector runs this program
+/// (`dataplane/src/flow/gc.rs`).
+#[classifier]
+pub fn expire_flows(ctx: TcContext) -> i32 {
+    expiry::expire_all(Skb(ctx.skb.skb));
+    0
+}
+
 /// Drops all packets until the time in `PAUSED_UNTIL`, and otherwise passes them to the next program. The daemon
 /// attaches this program only while it replaces the conntrack maps (`dataplane/src/bpf/takeover.rs`).
 #[classifier]
@@ -230,7 +238,11 @@ fn from_uplink(skb: Skb) -> Result<Verdict, Reject> {
     match tunnel::read(skb) {
         // Do not decapsulate packets whose VNI is `CHECK_VNI`. They are connectivity probes between daemons. They must
         // pass through the kernel's network stack, so that they also test the host firewall and the VXLAN device.
-        Some((vni, node)) if vni != CHECK_VNI && overlay::is_peer(node) && tunnel::decapsulate(skb) => {
+        Some((vni, node)) if vni != CHECK_VNI && overlay::is_peer(node) => {
+            if !tunnel::decapsulate(skb, || false) {
+                count_number(skb, Path::Pass as u32 + 1);
+                return Ok(Verdict::PASS);
+            }
             overlay::from_peer(skb, vni, node)
         }
         _ => ingress::from_uplink(skb),

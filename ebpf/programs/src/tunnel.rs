@@ -16,7 +16,7 @@ use aya_ebpf::helpers::{bpf_skb_adjust_room, bpf_skb_pull_data};
 use mesh_abi::addressing::{INGRESS_VNI, OVERHEAD};
 use mesh_abi::cache::NextHop;
 use mesh_abi::conntrack::UDP;
-use mesh_abi::net::{HOST_TUNNELS, NodeConfig};
+use mesh_abi::net::{HOST_TUNNELS, NodeConfig, WITHOUT_DECAP_FLAG};
 use mesh_abi::probe::CHECK_VNI;
 use mesh_abi::{Be32, checksum};
 
@@ -36,7 +36,7 @@ const IPV4_NO_OPTIONS: u8 = 0x45;
 /// bytes.
 const MAX_FRAME_LEN: u32 = 65_535 + 14 - OVERHEAD;
 /// The kernel's `BPF_F_ADJ_ROOM_DECAP_L4_UDP` flag, which clears the UDP tunnel state of a GSO packet. Kernels from
-/// 2025 and earlier reject the flag. On those kernels, the VXLAN device decapsulates GSO packets instead.
+/// 2025 and earlier reject the flag. See [`decapsulate`] for the consequences.
 const DECAP_UDP: u64 = 1 << 10;
 /// `-EALREADY`, which `bpf_skb_adjust_room` returns if the kernel has already marked the packet as encapsulated.
 const ALREADY_ENCAPSULATED: i64 = -114;
@@ -206,8 +206,16 @@ pub fn origin(skb: impl Buffer) -> Option<(u32, Be32)> {
 
 /// Removes the tunnel headers from a packet that the [`read`] function has accepted. Returns `false` if the headers
 /// cannot be removed. In that case, the packet is unchanged and the VXLAN device must decapsulate it.
+///
+/// A GSO packet keeps its tunnel offload state unless the kernel has [`DECAP_UDP`]. A socket ignores that state, but a
+/// NIC would segment the packet wrongly. The flag is therefore required unless `ends_at_socket` returns `true`.
 #[inline(always)]
-pub fn decapsulate(skb: Skb) -> bool {
+pub fn decapsulate(skb: Skb, ends_at_socket: impl FnOnce() -> bool) -> bool {
+    let gso_flag = if skb.gso_size() == 0 || ends_at_socket() {
+        0
+    } else {
+        DECAP_UDP | u64::from(CONFIG.get(0).map_or(0, |config| config.flags & WITHOUT_DECAP_FLAG))
+    };
     let (data, end) = skb.linear();
     if data + HEADERS > end {
         return false;
@@ -215,7 +223,6 @@ pub fn decapsulate(skb: Skb) -> bool {
     // SAFETY: the length check above keeps every read inside the packet. All offsets are even, as `half_at` requires.
     let mac = |at: usize| unsafe { half_at(data + at) };
     let macs = [mac(50), mac(52), mac(54), mac(56), mac(58), mac(60)];
-    let gso_flag = if skb.gso_size() == 0 { 0 } else { DECAP_UDP };
     let flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO) | gso_flag;
     // SAFETY: `skb.0` is the context of the running program. The call invalidates all pointers into the packet, and the
     // BPF verifier rejects any later use of those pointers.

@@ -99,6 +99,12 @@ impl Verdict {
         self.action == Action::Pass
     }
 
+    /// Returns the index of the task's host-side veth if the packet is to be delivered to a local task.
+    #[inline(always)]
+    pub fn to_task(self) -> Option<u32> {
+        (self.action == Action::Task).then_some(self.ifindex)
+    }
+
     /// Returns the destination node if the packet is to be tunnelled.
     #[inline(always)]
     pub fn to_tunnel(self) -> Option<Be32> {
