@@ -78,6 +78,13 @@ impl NetPath {
         Self { from: from.clone(), to: SocketAddrV4::new(address, port) }
     }
 
+    /// Opens [`BURST`] connections from the current namespace, and uses each once.
+    fn pool(&self) -> io::Result<Vec<TcpStream>> {
+        (0..BURST)
+            .map(|_| TcpStream::connect(self.to).and_then(|it| pooled_request(&it).map(|()| it)))
+            .collect()
+    }
+
     /// Runs the workload for [`WINDOW`] and returns the responses per second.
     pub fn drive(&self, load: Load) -> Result<f64, BenchError> {
         let (request, bulk) = ([load as u8; SMALL], vec![0; LARGE]);
@@ -102,8 +109,7 @@ impl NetPath {
                 })
             }
             Load::Concurrent => {
-                let connect = |_| TcpStream::connect(self.to).and_then(|it| round_trip(&it).map(|()| it));
-                let streams: Vec<_> = (0..BURST).map(connect).collect::<Result<_, _>>()?;
+                let streams = self.pool()?;
                 rate(|| {
                     streams.iter().try_for_each(|mut stream| stream.write_all(&request))?;
                     streams.iter().try_for_each(|mut stream| stream.read_exact(&mut [0; SMALL]))
@@ -117,6 +123,11 @@ impl NetPath {
         };
         Ok(self.from.run(drive)??)
     }
+}
+
+fn pooled_request(mut stream: &TcpStream) -> io::Result<()> {
+    stream.write_all(&[Load::Concurrent as u8; SMALL])?;
+    stream.read_exact(&mut [0; SMALL])
 }
 
 fn rate<T>(mut once: impl FnMut() -> io::Result<T>) -> io::Result<f64> {
@@ -142,13 +153,43 @@ pub struct Throughput {
 }
 
 /// Measures each network path once per round for [`ROUNDS`] rounds, and returns the median throughput of each path.
-/// Every other round runs in reverse order, so that a change in the machine's speed favours no path.
 pub fn rates(paths: &[&NetPath], load: Load) -> Result<Vec<Throughput>, BenchError> {
+    interleave(paths.len(), |path, _| paths[path].drive(load))
+}
+
+/// Measures like [`rates`], but sends each request on a connection that has been idle for longer than the flow cache
+/// keeps an entry.
+pub fn idle_pool_rates(paths: &[&NetPath]) -> Result<Vec<Throughput>, BenchError> {
+    /// Number of pools per path, and therefore of rounds between two pauses.
+    const POOLS: usize = 17;
+    const IDLE: Duration = Duration::from_secs(3);
+    let mut pools = Vec::new();
+    for path in paths.repeat(POOLS) {
+        pools.push(path.from.run(|| path.pool())??);
+    }
+    let mut measured = 0_usize;
+    interleave(paths.len(), |path, round| {
+        if measured.is_multiple_of(pools.len()) {
+            std::thread::sleep(IDLE);
+        }
+        measured += 1;
+        let begun = Instant::now();
+        pools[round % POOLS * paths.len() + path].iter().try_for_each(pooled_request)?;
+        Ok(f64::from(BURST) / begun.elapsed().as_secs_f64())
+    })
+}
+
+/// Calls `measure` with the index of each path and round. Every other round runs in reverse order, so that a change in
+/// the machine's speed favours no path.
+fn interleave(
+    paths: usize,
+    mut measure: impl FnMut(usize, usize) -> Result<f64, BenchError>,
+) -> Result<Vec<Throughput>, BenchError> {
     let round = |number: usize| {
-        let mut rates = vec![0.0; paths.len()];
-        for step in 0..paths.len() {
-            let path = if number.is_multiple_of(2) { step } else { paths.len() - 1 - step };
-            rates[path] = paths[path].drive(load)?;
+        let mut rates = vec![0.0; paths];
+        for step in 0..paths {
+            let path = if number.is_multiple_of(2) { step } else { paths - 1 - step };
+            rates[path] = measure(path, number)?;
         }
         Ok(rates)
     };
@@ -158,7 +199,7 @@ pub fn rates(paths: &[&NetPath], load: Load) -> Result<Vec<Throughput>, BenchErr
         ratio: median_f64(rounds.iter().map(|round| round[path] / round[0])),
         ratio_to_previous: median_f64(rounds.iter().map(|round| round[path] / round[path.saturating_sub(1)])),
     };
-    Ok((0..paths.len()).map(reached).collect())
+    Ok((0..paths).map(reached).collect())
 }
 
 /// Starts TCP and UDP servers for all workloads in `netns`. The TCP server handles one connection at a time,

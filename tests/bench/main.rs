@@ -6,6 +6,7 @@
 //! `make bench PARTS='WORD …'` runs only the parts whose names contain one of the words.
 
 mod changes;
+mod connections;
 mod control;
 mod dns_lookups;
 mod dns_servers;
@@ -59,8 +60,11 @@ type BenchError = Box<dyn Error + Send + Sync>;
 /// of results.
 type Part = (&'static str, &'static str, fn(&mut Vec<Row>) -> Result<(), BenchError>);
 
-const PARTS: [Part; 21] = [
+const PARTS: [Part; 24] = [
     ("dataplane: throughput vs plain routing", "others (× without mesh)", traffic::versus_routing),
+    ("dataplane: CPU per connection, with meshd", "others", connections::cpu_with_meshd),
+    ("dataplane: idle pooled connections", "others (× without mesh)", traffic::idle_pools),
+    ("dataplane: without the decapsulation flag", "others (× without mesh)", traffic::without_decap_flag),
     ("dataplane: foreign traffic", "", traffic::foreign),
     ("dataplane: traffic metrics", "", traffic::metrics),
     ("dataplane: encrypted overlay", "wireguard-go", traffic::encrypted),

@@ -194,7 +194,8 @@ impl Peer {
         Ok(peer)
     }
 
-    /// Creates an overlay from a bridge and a VXLAN device on each node, as Docker's libnetwork does.
+    /// Creates an overlay from a bridge and a VXLAN device on each node, as Docker's libnetwork does. The paths
+    /// [`Routed::across`] and [`Routed::far`] use the overlay.
     pub async fn bridge_and_vxlan() -> Result<Self, BenchError> {
         let mut peer = Self::bare(|routed| &routed.across).await?;
         let (world, routed) = &peer.nodes;
@@ -203,6 +204,11 @@ impl Peer {
                      ip link add vx0 up master br0 mtu 1450 type vxlan id 1 dstport 4789 nolearning remote {}", world.nodes[1 - own].address))?;
             shell(&routed.behind[own], "ip link set eth0 mtu 1450; ip route add 10.2.0.0/16 dev eth0")?;
         }
+        shell(
+            &world.nodes[1].netns,
+            "ip address add 10.2.1.1/24 dev br0; ip route replace 10.2.0.0/24 dev br0",
+        )?;
+        shell(&routed.behind[0], "ip route replace default via 10.2.1.1")?;
         peer.name = "bridge + VXLAN";
         Ok(peer)
     }

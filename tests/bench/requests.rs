@@ -18,7 +18,7 @@ use crate::table::{Row, Target, median_f64};
 const LISTEN: &str = "global\n maxconn 400\nlisten web\n mode http\n bind :81\n";
 
 /// Creates a service, and returns its task's network namespace and its VIP.
-fn create(lab: &Lab, name: &str) -> Result<(Netns, Ipv4Addr), BenchError> {
+pub fn create(lab: &Lab, name: &str) -> Result<(Netns, Ipv4Addr), BenchError> {
     lab.ctl(
         1,
         &["service", "create", "--name", name, "--network=net", "--env=WHOAMI_PORT=1", "mesh/whoami:1"],

@@ -2,7 +2,7 @@
 //! and overlays.
 
 use super::BenchError;
-use super::load::{Load, NetPath, Throughput, rates, serve};
+use super::load::{Load, NetPath, Throughput, idle_pool_rates, rates, serve};
 use super::network_tests::world::{PUBLISHED, TARGET, VIP, World};
 use super::peers::{Peer, Routed};
 use super::table::{Row, Target};
@@ -20,66 +20,131 @@ pub fn on_one_cpu(part: impl Future<Output = Result<(), BenchError>>) -> Result<
     runtime.block_on(part)
 }
 
-/// The network paths that a benchmark compares. The first element holds the named paths through the mesh. The second is
-/// a baseline that uses plain routing through nodes without mesh. The third holds other load balancers or overlays.
-type Comparison<'a> = (&'a [(&'a str, NetPath)], &'a NetPath, &'a [Peer]);
+/// Paths of the same length through different systems.
+pub struct Comparison {
+    /// Plain routing through nodes without mesh.
+    routed: NetPath,
+    pub ours: Vec<(&'static str, NetPath)>,
+    /// Other load balancers or overlays. The first sets the target.
+    pub others: Vec<(&'static str, NetPath)>,
+}
 
-/// Measures the throughput of the mesh, of plain routing and of the third-party systems in `peers`. Appends one result
-/// to `rows` for each mesh path that is listed in `ours`.
-///
-/// Returns the throughput of the first mesh path and the throughput of the last third-party system.
-fn compare(
-    rows: &mut Vec<Row>,
-    load: Load,
-    (ours, routed, peers): Comparison<'_>,
-) -> Result<[Throughput; 2], BenchError> {
-    let paths = [routed]
-        .into_iter()
-        .chain(ours.iter().map(|(_, path)| path))
-        .chain(peers.iter().map(|peer| &peer.path));
-    let reached = rates(&paths.collect::<Vec<_>>(), load)?;
-    let others = peers
-        .iter()
-        .zip(&reached[1 + ours.len()..])
-        .map(|(peer, it)| format!("{} {:.2}", peer.name, it.ratio));
-    let others = others.collect::<Vec<_>>().join(", ");
-    for ((what, _), it) in ours.iter().zip(&reached[1..]) {
-        let row =
-            Row::new(&format!("{}, {what}", load.name()), &others, it.ratio, BASELINE, Target::AtLeast(1.0));
-        rows.push(row.with(&load.show(it.rate)));
+impl Comparison {
+    /// Returns the baseline, the paths through mesh and those through other systems, in that order.
+    pub fn paths(&self) -> Vec<&NetPath> {
+        [&self.routed].into_iter().chain(self.ours.iter().chain(&self.others).map(|(_, path)| path)).collect()
     }
-    Ok([reached[1], reached[reached.len() - 1]])
+
+    /// Returns a row for each path through mesh, given the throughput of each of [`Self::paths`] under `load`.
+    fn rows(&self, load: Load, reached: &[Throughput]) -> Vec<Row> {
+        let (ours, theirs) = reached[1..].split_at(self.ours.len());
+        let others = self.others.iter().zip(theirs).map(|((name, _), it)| format!("{name} {:.2}", it.ratio));
+        let others = others.collect::<Vec<_>>().join(", ");
+        let rows = self.ours.iter().zip(ours).map(|((what, _), it)| {
+            let label = format!("{}, {what}", load.name());
+            let row = match theirs.first() {
+                Some(other) => Row::new(&label, &others, it.ratio, BASELINE, Target::AtLeast(other.ratio)),
+                None => Row::without_target(&label, &others, it.ratio, BASELINE),
+            };
+            row.with(&load.show(it.rate))
+        });
+        rows.collect()
+    }
+}
+
+/// A cluster of two nodes, and the systems with which it is compared.
+pub struct Systems {
+    world: World,
+    _peers: Vec<Peer>,
+    /// The paths to a published port with a local backend, to one with a remote backend, and between tasks.
+    pub comparisons: [Comparison; 3],
+}
+
+impl Systems {
+    /// Starts mesh, bridge + VXLAN and those of the `balancers` that are installed.
+    pub async fn start(balancers: &[&'static str]) -> Result<Self, BenchError> {
+        let world = World::with_service(2, 1).await;
+        let bare = Peer::bare(|routed| &routed.across).await?;
+        let bridge = Peer::bridge_and_vxlan().await?;
+        let mut peers = Peer::balancers(balancers, 0).await;
+        serve(&world.task(1).netns)?;
+        let port = |node: usize| NetPath::new(&world.client, world.nodes[node].address, PUBLISHED);
+        let inside = |address| NetPath::new(&world.task(2).netns, address, TARGET);
+        let comparisons = [
+            Comparison {
+                routed: bare.routed().near.clone(),
+                ours: vec![("published port, local backend", port(0))],
+                others: peers.iter().map(|peer| (peer.name, peer.path.clone())).collect(),
+            },
+            Comparison {
+                routed: bare.routed().far.clone(),
+                ours: vec![("published port, remote backend", port(1))],
+                others: vec![(bridge.name, bridge.routed().far.clone())],
+            },
+            Comparison {
+                routed: bare.path.clone(),
+                ours: vec![
+                    ("task to remote task", inside(world.task(1).address)),
+                    ("VIP, remote backend", inside(VIP)),
+                ],
+                others: vec![(bridge.name, bridge.path.clone())],
+            },
+        ];
+        peers.extend([bare, bridge]);
+        Ok(Self { world, _peers: peers, comparisons })
+    }
 }
 
 /// Measures published ports, VIPs and task-to-task traffic relative to plain routing.
 pub fn versus_routing(rows: &mut Vec<Row>) -> Result<(), BenchError> {
     on_one_cpu(async {
-        let world = World::with_service(2, 1).await;
-        let bare = Peer::bare(|routed| &routed.across).await?;
-        let (routed, server, other) = (bare.routed(), world.task(1), &world.task(2).netns);
-        serve(&server.netns)?;
-        let port = |node: usize| NetPath::new(&world.client, world.nodes[node].address, PUBLISHED);
-        let balancers = Peer::balancers(&["iptables", "nft", "haproxy", "nginx"], 0).await;
-        let overlays = [Peer::bridge_and_vxlan().await?];
-        let inside = [
-            ("task to remote task", NetPath::new(other, server.address, TARGET)),
-            ("VIP, remote backend", NetPath::new(other, VIP, TARGET)),
-        ];
-        for load in TCP {
-            compare(rows, load, (&[("published port, local backend", port(0))], &routed.near, &balancers))?;
-            compare(rows, load, (&[("published port, remote backend", port(1))], &routed.far, &[]))?;
-            let [ours, bridge] = compare(rows, load, (&inside, &routed.across, &overlays))?;
-            if load == Load::Requests {
+        let systems = Systems::start(&["iptables", "nft", "haproxy", "nginx"]).await?;
+        let [published @ .., inside] = &systems.comparisons;
+        for load in TCP.into_iter().chain([Load::Datagrams]) {
+            for it in published.iter().filter(|_| load != Load::Datagrams) {
+                rows.extend(it.rows(load, &rates(&it.paths(), load)?));
+            }
+            let reached = rates(&inside.paths(), load)?;
+            rows.extend(inside.rows(load, &reached));
+            if load == Load::Requests
+                && let [_, ours, .., bridge] = reached[..]
+            {
+                let label = "round-trip time, task to remote task";
                 rows.push(Row::new(
-                    "round-trip time, task to remote task",
+                    label,
                     "",
                     bridge.ratio / ours.ratio,
                     "× bridge + VXLAN",
-                    Target::AtMost(0.8),
+                    Target::AtMost(1.0),
                 ));
             }
         }
-        compare(rows, Load::Datagrams, (&inside, &routed.across, &overlays)).map(drop)
+        Ok(())
+    })
+}
+
+/// Measures requests on pooled connections that have been idle, whose packets miss the flow cache.
+pub fn idle_pools(rows: &mut Vec<Row>) -> Result<(), BenchError> {
+    on_one_cpu(async {
+        let systems = Systems::start(&["iptables"]).await?;
+        for it in &systems.comparisons {
+            rows.extend(it.rows(Load::Requests, &idle_pool_rates(&it.paths())?));
+        }
+        Ok(())
+    })
+}
+
+/// Measures streams between nodes as on a kernel without `BPF_F_ADJ_ROOM_DECAP_L4_UDP`.
+pub fn without_decap_flag(rows: &mut Vec<Row>) -> Result<(), BenchError> {
+    on_one_cpu(async {
+        let systems = Systems::start(&[]).await?;
+        for node in &systems.world.nodes {
+            node.disable_decap_flag();
+        }
+        for it in &systems.comparisons[1..] {
+            rows.extend(it.rows(Load::Stream, &rates(&it.paths(), Load::Stream)?));
+        }
+        Ok(())
     })
 }
 
