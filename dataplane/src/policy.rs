@@ -16,6 +16,7 @@ use mesh_abi::policy::{
     RuleKey, SAME_SERVICE, Scope, UNKNOWN_ENDPOINT, UNRESTRICTED, peer_key,
 };
 use mesh_policy::{GATEWAY, Label, Peer, Policy, RANGES_PER_PEER_MAX, Rule, RuleList};
+pub use mesh_policy::{PolicyCount, Verdict};
 use mesh_process::limits::Resource;
 use serde::{Deserialize, Serialize};
 
@@ -264,41 +265,11 @@ fn counter_keys(policy: u64, entries: &Entries) -> HashSet<CounterKey> {
     keys
 }
 
-/// The result of checking a connection against network policy.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Verdict {
-    /// The policy label is not in effect, so the connection is allowed.
-    Unrestricted,
-    /// The connection is allowed because both tasks belong to the same service.
-    SameService,
-    /// The rule allows the connection.
-    Allowed(Rule),
-    /// No rule allows the connection, but it passes because the service is in audit mode.
-    Audited,
-    /// No rule allows the connection.
-    Denied,
-}
-
-impl Verdict {
-    /// Returns all verdicts that `list` can produce, with their numbers in the BPF maps.
-    fn all(list: &RuleList) -> impl Iterator<Item = (u32, Self)> {
-        let fixed = [(SAME_SERVICE, Self::SameService), (AUDITED, Self::Audited), (DENIED, Self::Denied)];
-        fixed.into_iter().chain(list.rules.iter().map(|rule| (rule_id(rule), Self::Allowed(rule.clone()))))
-    }
-}
-
-/// The number of times that one of a service's network policy labels has produced a given verdict on this node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PolicyCount {
-    /// ID of the service's policy.
-    pub policy: u64,
-    /// Name of the service.
-    pub service: String,
-    pub label: Label,
-    pub verdict: Verdict,
-    /// For allowed traffic, the number of new connections. For violations, the number of packets and refused DNS
-    /// queries.
-    pub count: u64,
+/// Returns all verdicts that `list` can produce, with their numbers in the BPF maps.
+fn numbered_verdicts(list: &RuleList) -> impl Iterator<Item = (u32, Verdict)> {
+    let fixed =
+        [(SAME_SERVICE, Verdict::SameService), (AUDITED, Verdict::Audited), (DENIED, Verdict::Denied)];
+    fixed.into_iter().chain(list.rules.iter().map(|rule| (rule_id(rule), Verdict::Allowed(rule.clone()))))
 }
 
 /// Returns the counters of the policies in `state`. Counters of rules without hits are omitted.
@@ -308,7 +279,7 @@ pub(crate) fn counts(pins: &Pins, state: &DesiredState) -> Result<Vec<PolicyCoun
     let mut counts = Vec::new();
     for (id, policy) in wanted(state, state).into_iter().filter(|(_, it)| it.service != GATEWAY) {
         for list in &policy.lists {
-            for (number, verdict) in Verdict::all(list) {
+            for (number, verdict) in numbered_verdicts(list) {
                 let key = |scope| CounterKey { policy: id, scope: scope as u32, verdict: number };
                 // The DNS server can write any value to the map.
                 let count = scopes(list.label)
@@ -317,7 +288,7 @@ pub(crate) fn counts(pins: &Pins, state: &DesiredState) -> Result<Vec<PolicyCoun
                     .fold(0, u64::saturating_add);
                 if count > 0 || matches!(verdict, Verdict::Denied | Verdict::Audited) {
                     let service = policy.service.clone();
-                    counts.push(PolicyCount { policy: id, service, label: list.label, verdict, count });
+                    counts.push(PolicyCount { service, label: list.label, verdict, count });
                 }
             }
         }
@@ -385,7 +356,7 @@ pub(crate) fn verdicts(
         UNKNOWN_ENDPOINT => Err(unknown()),
         UNRESTRICTED => Ok((label, Verdict::Unrestricted)),
         number => {
-            let mut known = policy.iter().filter_map(|policy| policy.list(label)).flat_map(Verdict::all);
+            let mut known = policy.iter().filter_map(|policy| policy.list(label)).flat_map(numbered_verdicts);
             let (_, verdict) = known
                 .find(|(id, _)| *id == number)
                 .ok_or_else(|| io::Error::other("the network policy is being updated; try again"))?;

@@ -122,6 +122,25 @@ pub async fn stop(control: &Path) -> Result<(), Error> {
     stopped.and(predecessor::kill_all(control).await)
 }
 
+/// Makes the helper at `control` close its listeners and finish its work, as after a handover. Returns a future that
+/// waits for its exit, and kills it after [`Helper::HANDOVER_DRAIN`]. Another helper can start in the meantime.
+///
+/// Call [`Supervisor::release`] first if the helper is supervised.
+pub async fn drain<H: Helper>(
+    control: &Path,
+) -> Result<impl Future<Output = Result<(), Error>> + use<H>, Error> {
+    standby::dismiss(control).await?;
+    let draining = predecessor::Predecessor::find::<H>(control).await;
+    if let Ok((channel, process)) = Channel::connect(control).await {
+        channel.request_exit(&process).await?;
+        std::fs::remove_file(control).map_err(Error::file("remove", control))?;
+    }
+    Ok(async {
+        let Some(draining) = draining else { return Ok(()) };
+        draining.ensure_exit::<H>().await
+    })
+}
+
 async fn stop_current(control: &Path) -> Result<(), Error> {
     standby::dismiss(control).await?;
     match Channel::connect(control).await {

@@ -17,6 +17,7 @@ mod upstream;
 use std::error::Error as _;
 use std::future::pending;
 use std::io;
+use std::mem::take;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,7 @@ use hyper::body::Incoming;
 use hyper::header::UPGRADE;
 use hyper::http::request::Parts;
 use hyper::{Response, Version};
-use mesh_route::{BackendProtocol, Prefix, RequestPath};
+use mesh_route::{BackendProtocol, Prefix, RequestPath, Retry};
 use mesh_traffic::GrpcStatus;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until};
@@ -47,7 +48,10 @@ pub(crate) const BUFFER_MAX: u32 = 64 << 10;
 /// Maximum number of headers in a message. In HTTP/2, a repeated header costs its sender only one byte.
 pub(crate) const HEADERS_MAX: usize = 256;
 /// The HTTP/2 flow control window of each stream, in bytes. It allows 20 MB/s at a round-trip time of 25 ms.
-pub(crate) const STREAM_WINDOW: u32 = 512 << 10;
+const STREAM_WINDOW: u32 = 512 << 10;
+/// Number of unsent bytes at which a socket accepts no more (`TCP_NOTSENT_LOWAT`). Data in flight does not count, so the
+/// limit does not slow down a distant peer.
+pub(crate) const UNSENT_MAX: u32 = 128 << 10;
 
 /// The reason why a request got no response from a task.
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +64,7 @@ pub(crate) enum Error {
     Gone,
     #[error("the task did not send a valid response: {0}")]
     Exchange(#[from] hyper::Error),
-    #[error("the task sent an unsupported response")]
+    #[error("the task sent an unsupported transfer coding or an unrequested upgrade")]
     Unsupported,
     #[error("the task has not responded within the service's mesh.timeout")]
     Timeout,
@@ -143,13 +147,17 @@ pub(crate) async fn send(
     record: &mut Record,
 ) -> Result<(Response<Incoming>, Lease), Error> {
     let (options, started, deadline) = (balancer.options.load_full(), record.started, record.deadline);
-    let is_opted_in = is_listed(&options.retry, head.uri.path());
-    tokio::select! {
+    let result = tokio::select! {
         biased;
         () = async { sleep_until(deadline.unwrap_or(started)).await }, if deadline.is_some() => Err(Error::Deadline),
-        sent = try_tasks(balancer, target, head, upload, record, is_opted_in) => sent,
+        sent = try_tasks(balancer, target, head, upload, record, &options.retry) => sent,
         () = time_out(options.timeout, started, upload) => Err(Error::Timeout),
+    };
+    if let Err(error @ (Error::Connect(_) | Error::Gone | Error::Exchange(_) | Error::Unsupported)) = &result
+    {
+        record.log_failure(target.port, error);
     }
+    result
 }
 
 /// Returns whether `path` is under one of `prefixes`, both literally and after normalisation.
@@ -171,16 +179,17 @@ async fn time_out(limit: Option<Duration>, started: Instant, upload: &Upload) {
     pending::<()>().await;
 }
 
-/// Makes the attempts of a request. `is_opted_in` is set if `mesh.retry` covers the request.
+/// Makes the attempts of a request. At most two of them are delivered, because the request may be crashing the tasks.
 async fn try_tasks(
     balancer: &Arc<Balancer>,
     target: Target<'_>,
     head: &mut Parts,
     upload: &Upload,
     record: &mut Record,
-    is_opted_in: bool,
+    retry: &Retry,
 ) -> Result<(Response<Incoming>, Lease), Error> {
-    let is_repeatable = is_opted_in || head.method.is_idempotent();
+    let is_opted_in = matches!(retry, Retry::Paths(paths) if is_listed(paths, head.uri.path()));
+    let mut is_repeatable = is_opted_in || (*retry != Retry::Never && head.method.is_idempotent());
     let is_other_version = target.uses_http2(head) != (target.protocol == BackendProtocol::H2c);
     let (mut attempt, mut tried) = (balancer.attempt(target, &[], None).ok_or(Error::NoTask)?, Vec::new());
     loop {
@@ -199,7 +208,7 @@ async fn try_tasks(
                 }
                 record.learn_method(response.headers());
                 record.respond(response);
-                is_opted_in && record.outcome() == Outcome::Unavailable
+                is_opted_in && record.outcome() == Outcome::Unavailable && take(&mut is_repeatable)
             }
             Err(error) => {
                 if matches!(error, Error::Upload(_))
@@ -209,7 +218,7 @@ async fn try_tasks(
                 } else {
                     record.fail(error);
                 }
-                is_repeatable || error.is_unprocessed()
+                error.is_unprocessed() || take(&mut is_repeatable)
             }
         };
         if !is_safe || !upload.can_rewind() {

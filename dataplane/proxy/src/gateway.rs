@@ -11,6 +11,7 @@ mod compress;
 mod connection;
 mod forwarded;
 pub mod protocol;
+mod readiness;
 mod request;
 mod routes;
 pub mod server;
@@ -23,6 +24,7 @@ use std::sync::{Arc, Mutex};
 use arc_swap::ArcSwap;
 use mesh_abi::addressing::TASK_CLIENT;
 use mesh_helper::server::Drain;
+use mesh_policy::PolicyCount;
 use tokio::net::TcpListener;
 
 use self::protocol::{Status, Update};
@@ -38,6 +40,7 @@ pub struct Gateway {
     /// The lock that orders the updates of `routes`.
     configuring: Mutex<()>,
     shared: Shared,
+    checks: readiness::Checks,
 }
 
 impl Gateway {
@@ -46,6 +49,7 @@ impl Gateway {
         Arc::new(Self {
             routes: Arc::default(),
             configuring: Mutex::default(),
+            checks: readiness::Checks::default(),
             shared: Shared::new(Profile::GATEWAY),
         })
     }
@@ -55,7 +59,12 @@ impl Gateway {
         let _ordered = lock(&self.configuring);
         let routes = Arc::new(self.routes.load().updated(update));
         self.routes.store(Arc::clone(&routes));
-        routes.status()
+        Status { notice: self.checks.notice(), ..routes.status() }
+    }
+
+    /// Returns the verdicts of `mesh.clients` for all services.
+    pub fn policy_counts(&self) -> Vec<PolicyCount> {
+        self.routes.load().services.values().flat_map(|service| service.policy_counts()).collect()
     }
 
     pub fn measure(&self, query: Query, subscription: &mut Subscription) -> Measurements {
@@ -63,13 +72,13 @@ impl Gateway {
     }
 
     /// Accepts connections until `drain` starts. Each connection holds a clone of `drain` until it has closed.
+    /// If both listeners are the same socket, it serves only plain HTTP.
     pub async fn serve(self: Arc<Self>, http: TcpListener, https: TcpListener, drain: Drain) {
         let tls = match tls::config(Arc::clone(&self.routes)) {
-            Ok(tls) => tls,
+            Ok(tls) => (http.local_addr().ok() != https.local_addr().ok()).then_some(tls),
             Err(error) => return tracing::error!(%error, "cannot configure TLS"),
         };
-        let work =
-            async { tokio::join!(self.accept(http, None, &drain), self.accept(https, Some(tls), &drain)) };
+        let work = async { tokio::join!(self.accept(http, None, &drain), self.accept(https, tls, &drain)) };
         let routes = Arc::clone(&self.routes);
         self.shared.maintain(move || {
             routes.load().services.values().for_each(|it| it.balancer.close_idle_connections());

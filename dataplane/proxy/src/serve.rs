@@ -18,6 +18,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+pub use mesh_route::DRAIN_LIMIT;
 use socket2::{Socket, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -27,12 +28,10 @@ use tokio::time::{sleep, timeout};
 use self::clients::{Clients, ConnectionPermit};
 use self::exchange::Download;
 use self::response::Response;
-use crate::forward::{BUFFER_MAX, HEADERS_MAX, Meter, Profile, STREAM_WINDOW, Subscription};
+use crate::forward::{BUFFER_MAX, HEADERS_MAX, Meter, Profile, Subscription, UNSENT_MAX};
 use crate::lock;
 use crate::report::{Edge, Measurements, Query, Report};
 
-/// Maximum time for which a replaced proxy keeps serving its connections.
-pub const DRAIN_LIMIT: Duration = Duration::from_secs(30);
 /// Time for which an idle HTTP/1 connection stays open once it has to end. Closing it could cross a request, so an active
 /// client instead gets `Connection: close` with its next response.
 pub const HTTP1_DRAIN_DELAY: Duration = Duration::from_secs(5);
@@ -52,6 +51,7 @@ const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
 pub fn listen(socket: &Socket) -> io::Result<()> {
     socket.set_nonblocking(true)?;
     socket.set_tcp_keepalive(&KEEPALIVE)?;
+    socket.set_tcp_notsent_lowat(UNSENT_MAX)?;
     socket.listen(BACKLOG)
 }
 
@@ -136,7 +136,7 @@ pub async fn http<F: Future<Output = Response<Download>> + Send + 'static>(
         .http1()
         .header_read_timeout(None)
         .title_case_headers(true)
-        .preserve_header_case(profile.is_transparent)
+        .preserve_header_case(true)
         .auto_date_header(!profile.is_transparent)
         .max_buf_size(BUFFER_MAX as usize);
     builder
@@ -147,8 +147,9 @@ pub async fn http<F: Future<Output = Response<Download>> + Send + 'static>(
         .max_pending_accept_reset_streams(profile.streams as usize)
         .max_header_list_size(BUFFER_MAX)
         .max_send_buf_size(BUFFER_MAX as usize)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(profile.stalled_uploads * STREAM_WINDOW);
+        .initial_stream_window_size(profile.stream_window)
+        // With a smaller window, uploads that wait for a worker would block those that occupy the workers.
+        .initial_connection_window_size(profile.streams * profile.stream_window);
     if profile.is_transparent {
         builder.http1().max_headers(HEADERS_MAX);
     }

@@ -27,6 +27,7 @@ type Observer<S> = Box<dyn Fn(Result<&S, &Error>) + Send + Sync>;
 enum Order<H: Helper> {
     Publish(H, Arc<H::Table>, Responder<H::Status>),
     Stop(PathBuf, Responder<()>),
+    Release(PathBuf, Responder<()>),
 }
 
 impl<H: Helper> Supervisor<H> {
@@ -59,6 +60,11 @@ impl<H: Helper> Supervisor<H> {
     /// [Stops](super::stop) the helper at `control` until the next table is published.
     pub async fn stop(&self, control: PathBuf) -> Result<(), Error> {
         self.order(|responder| Order::Stop(control, responder)).await
+    }
+
+    /// Leaves the helper at `control` running without supervision, until the next table is published.
+    pub async fn release(&self, control: PathBuf) -> Result<(), Error> {
+        self.order(|responder| Order::Release(control, responder)).await
     }
 
     async fn order<T>(&self, order: impl FnOnce(Responder<T>) -> Order<H>) -> Result<T, Error> {
@@ -95,6 +101,13 @@ impl<H: Helper> State<H> {
                         let stopped = super::stop(&control).await;
                         standby = Standby::new();
                         drop(responder.send(stopped.and(self.kill().await)));
+                    }
+                    Some(Order::Release(control, responder)) => {
+                        desired = None;
+                        self.connection = None;
+                        let dismissed = super::standby::dismiss(&control).await;
+                        standby = Standby::new();
+                        drop(responder.send(dismissed));
                     }
                     None => return,
                 },

@@ -74,6 +74,20 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap, keeps_upgrade: bool) {
     }
 }
 
+/// Removes the hop-by-hop headers of a task's response, and each `Content-Length` that a strict client would reject (RFC
+/// 9110, section 8.6). If the response has a body, hyper has checked that all lengths agree.
+pub fn prepare_response<B>(response: &mut Response<B>) {
+    let status = response.status();
+    let headers = response.headers_mut();
+    remove_hop_by_hop(headers, status == StatusCode::SWITCHING_PROTOCOLS);
+    let length =
+        list(headers, CONTENT_LENGTH).next().and_then(|it| str::from_utf8(it).ok()?.parse::<u64>().ok());
+    match length.filter(|_| status != StatusCode::NO_CONTENT) {
+        Some(length) => headers.insert(CONTENT_LENGTH, length.into()),
+        None => headers.remove(CONTENT_LENGTH),
+    };
+}
+
 /// Removes the hop-by-hop headers of a client's request. Call this before adding any header, because the client can name
 /// any header in `Connection`.
 pub fn prepare_request(head: &mut Parts, upload: &Upload) {

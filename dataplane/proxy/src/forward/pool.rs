@@ -18,6 +18,7 @@ use mesh_route::BackendProtocol;
 use nix::sys::socket::{setsockopt, sockopt};
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::ServerName;
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{Notify, watch};
@@ -26,7 +27,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::upload::{Upload, UploadBody};
 use super::{
-    BUFFER_MAX, Backend, Caller, Error, HEADERS_MAX, Role, STREAM_WINDOW, Target, grpc, headers, tls,
+    BUFFER_MAX, Backend, Caller, Error, HEADERS_MAX, Role, STREAM_WINDOW, Target, UNSENT_MAX, grpc, headers,
+    tls,
 };
 use crate::lock;
 
@@ -305,6 +307,9 @@ impl Task {
     pub(super) async fn connect(&self, target: Target<'_>) -> io::Result<TcpStream> {
         let socket = if self.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         socket.set_nodelay(true)?;
+        SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_MAX)?;
+        // The kernel doubles this size. Its own tuning would buffer megabytes for a client that has stopped reading.
+        socket.set_recv_buffer_size(STREAM_WINDOW / 2)?;
         if let Some(alias) = target.alias {
             socket.set_keepalive(true)?;
             setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
@@ -363,7 +368,11 @@ impl Task {
             let (sender, connection) = builder
                 .title_case_headers(true)
                 .max_headers(HEADERS_MAX)
-                .preserve_header_case(target.alias.is_some())
+                .preserve_header_case(true)
+                // The client never sees these flaws, because hyper writes the headers and the framing again.
+                .allow_spaces_after_header_name_in_responses(true)
+                .allow_obsolete_multiline_headers_in_responses(true)
+                .ignore_invalid_headers_in_responses(true)
                 .max_buf_size(BUFFER_MAX as usize)
                 .handshake(TokioIo::new(stream))
                 .await

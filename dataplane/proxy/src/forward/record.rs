@@ -1,6 +1,7 @@
 //! Measures one request. The counts get its first attempt, so that retries cannot hide a bad release. The balancer gets
 //! every attempt, and the events and the access log get the caller's view.
 
+use std::error::Error as _;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, LazyLock};
@@ -25,23 +26,40 @@ const HTTP_METHODS: [&str; 7] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD"
 const ANY_METHOD_STATUSES: [u16; 4] = [401, 403, 429, 501];
 /// Maximum length of a reported path, in bytes.
 const PATH_MAX: usize = 256;
-/// Maximum number of access log lines that wait for a slow log.
+/// Maximum number of lines that wait for a slow log.
 const LOG_QUEUE: usize = 4096;
 
 static LOST_LINES: AtomicU64 = AtomicU64::new(0);
-/// The queue of the thread that writes the access log, so that a blocked log does not block requests.
-static LOG: LazyLock<SyncSender<String>> = LazyLock::new(|| {
+/// The queue of the thread that writes the log, so that a blocked log does not block requests.
+static LOG: LazyLock<SyncSender<Line>> = LazyLock::new(|| {
     let (sender, lines) = sync_channel(LOG_QUEUE);
     std::thread::spawn(move || {
         for line in lines {
-            tracing::info!("access {line}");
+            match line {
+                Line::Access(line) => tracing::info!("access {line}"),
+                Line::Failure(line) => tracing::warn!("bad gateway: {line}"),
+            }
             if let count @ 1.. = LOST_LINES.swap(0, Relaxed) {
-                tracing::warn!(count, "dropped access log lines, because the log is too slow");
+                tracing::warn!(count, "dropped request log lines, because the log is too slow");
             }
         }
     });
     sender
 });
+
+/// A line for the log. The process's logger limits the rate of each kind separately.
+enum Line {
+    Access(String),
+    Failure(String),
+}
+
+impl Line {
+    fn log(self) {
+        if LOG.try_send(self).is_err() {
+            LOST_LINES.fetch_add(1, Relaxed);
+        }
+    }
+}
 
 /// The measurements of one request. Dropping the record ends the request.
 pub(crate) struct Record {
@@ -158,6 +176,17 @@ impl Record {
         });
     }
 
+    /// Logs why the last attempt got no valid response from `port`.
+    pub(super) fn log_failure(&self, port: u16, error: &Error) {
+        let (Some(task), Some((method, uri))) = (&self.task, &self.line) else { return };
+        // The message includes the first source, but hyper's messages omit their own sources.
+        let root = std::iter::successors(error.source(), |&it| it.source()).skip(1).last();
+        let cause = root.map_or_else(|| error.to_string(), |root| format!("{error}: {root}"));
+        let request = format!("method={:.16} path={:?}", method.as_str(), path_of(uri));
+        Line::Failure(format!("task={task} port={port} {request} retries={} cause={cause:?}", self.retries))
+            .log();
+    }
+
     pub(super) fn judge(&mut self, outcome: Outcome) {
         if let Some(mut attempt) = self.attempt.take()
             && attempt.conclude(outcome)
@@ -270,9 +299,7 @@ impl Record {
             let task = self.task.as_ref().map(|name| format!(" task={name}")).unwrap_or_default();
             // nginx logs 499 for a request that the client has cancelled.
             let (status, bytes, millis) = (status.unwrap_or(499), self.response_bytes, elapsed.as_millis());
-            if LOG.try_send(format!("{start}{task} status={status} bytes={bytes} ms={millis}")).is_err() {
-                LOST_LINES.fetch_add(1, Relaxed);
-            }
+            Line::Access(format!("{start}{task} status={status} bytes={bytes} ms={millis}")).log();
         }
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use imbl::OrdMap;
 use mesh_helper::client::Connection;
 use mesh_helper::{Error, Helper, Location, OWN_EXECUTABLE};
+use mesh_policy::PolicyCount;
 use mesh_route::Host;
 use minicbor::{Decode, Encode};
 use tokio::time::timeout;
@@ -22,6 +23,8 @@ use crate::table::apply;
 /// The subcommand of meshd that runs the gateway.
 pub const SUBCOMMAND: &str = "gateway";
 
+/// Maximum time for fetching the policy counts. It keeps a stalled gateway from making a whole scrape time out.
+const COUNTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for receiving all keys and secrets.
 const KEYS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of all keys and secrets, in bytes. No table can hold more.
@@ -37,6 +40,8 @@ pub enum Request {
     /// Requests a stream of [`Reply::Certificate`] and [`Reply::Secret`].
     #[n(2)]
     Keys,
+    #[n(3)]
+    PolicyCounts,
 }
 
 /// A reply from the gateway.
@@ -53,10 +58,12 @@ pub enum Reply {
     /// The end of a stream.
     #[n(4)]
     End,
+    #[n(5)]
+    PolicyCounts(#[n(0)] Vec<PolicyCount>),
 }
 
 /// The settings with which a gateway process is started.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Launch(Location);
 
 impl Launch {
@@ -65,11 +72,21 @@ impl Launch {
         let listen = (Ipv6Addr::UNSPECIFIED, http).into();
         Self(Location { control, listen, second_port: Some(https), netns: Some(netns) })
     }
+
+    /// Describes a gateway that reaches no task, and serves only the readiness URL on the host's `port`.
+    pub fn for_readiness(control: PathBuf, port: u16) -> Self {
+        Self(Location {
+            control,
+            listen: (Ipv6Addr::UNSPECIFIED, port).into(),
+            second_port: None,
+            netns: None,
+        })
+    }
 }
 
 impl Helper for Launch {
     const NAME: &str = "gateway";
-    const PROTOCOL: u16 = 2;
+    const PROTOCOL: u16 = 3;
     const STANDBY: Option<fn(Location) -> Self> = Some(Self);
     const HANDOVER_DRAIN: Duration = DRAIN_LIMIT;
 
@@ -112,6 +129,18 @@ impl Metered for Launch {
 
     fn measurements(reply: Reply) -> Option<Measurements> {
         if let Reply::Measured(measurements) = reply { Some(measurements) } else { None }
+    }
+}
+
+/// Fetches the untrusted verdicts of `mesh.clients` from the gateway at `control`. Returns none if no gateway runs, and
+/// fails if the gateway does not respond.
+pub async fn policy_counts(control: &Path) -> Result<Vec<PolicyCount>, Error> {
+    let fetch = async { Connection::<Launch>::connect(control).await?.request(&Request::PolicyCounts).await };
+    match timeout(COUNTS_TIMEOUT, fetch).await.map_err(|_| Error::TimedOut { limit: COUNTS_TIMEOUT })? {
+        Ok(Reply::PolicyCounts(counts)) => Ok(counts),
+        Ok(_) => Err(Error::Unexpected),
+        Err(Error::Connect { .. }) => Ok(Vec::new()),
+        Err(error) => Err(error),
     }
 }
 

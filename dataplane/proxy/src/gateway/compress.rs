@@ -3,9 +3,11 @@
 use std::convert::Infallible;
 
 use http_body_util::BodyExt as _;
-use hyper::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG};
+use hyper::header::{
+    CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG, HeaderName, IF_MATCH, IF_NONE_MATCH,
+};
 use hyper::http::request::Parts;
-use hyper::{Method, Request, StatusCode};
+use hyper::{HeaderMap, Method, Request, StatusCode};
 use tokio::sync::Semaphore;
 use tower::ServiceExt as _;
 use tower_http::compression::Compression;
@@ -16,6 +18,9 @@ use crate::serve::response::{Response, boxed};
 
 /// Minimum size of a response that is compressed, in bytes.
 const COMPRESSED_MIN: u16 = 1024;
+/// The end of a compressed response's entity tag. A strong tag promises identical bytes (RFC 9110, section 8.8.1), so it
+/// has to change, and a weak tag would never satisfy `If-Match`.
+const TAG_END: &str = "-mesh-gzip\"";
 
 /// The permits to compress, each of which takes about 300 KB. Further responses are not compressed.
 static COMPRESSORS: Semaphore = Semaphore::const_new(256);
@@ -45,16 +50,39 @@ pub async fn compress(request: &Parts, response: Response) -> Response {
     if !response.headers().contains_key(CONTENT_ENCODING) {
         return response.map(boxed);
     }
-    // A strong validator promises identical bytes (RFC 9110, section 8.8.1).
-    if let Some(tag) = response.headers_mut().get_mut(ETAG).filter(|tag| tag.as_bytes().starts_with(b"\""))
-        && let Ok(weak) = [b"W/", tag.as_bytes()].concat().try_into()
-    {
-        *tag = weak;
-    }
+    mark_tag(response.headers_mut());
     response.map(|body| {
         boxed(body.map_frame(move |frame| {
             let _held = &permit;
             frame
         }))
     })
+}
+
+/// Changes a response's strong entity tag to that of its compressed form.
+pub fn mark_tag(headers: &mut HeaderMap) {
+    if let Some(tag) = headers.get_mut(ETAG)
+        && let [start @ .., b'"'] = tag.as_bytes()
+        && start.starts_with(b"\"")
+        && let Ok(marked) = [start, TAG_END.as_bytes()].concat().try_into()
+    {
+        *tag = marked;
+    }
+}
+
+/// Restores the task's own entity tags in a request's conditions, and returns whether any tag was [marked](mark_tag).
+/// `If-Range` stays, because the task's ranges cannot continue a compressed body. RFC 4918 defines `If`.
+pub fn unmark_tags(headers: &mut HeaderMap) -> bool {
+    static CONDITIONS: [HeaderName; 3] = [IF_MATCH, IF_NONE_MATCH, HeaderName::from_static("if")];
+    let mut was_marked = false;
+    for (_, value) in headers.iter_mut().filter(|(name, _)| CONDITIONS.contains(name)) {
+        if let Ok(tags) = str::from_utf8(value.as_bytes())
+            && tags.contains(TAG_END)
+            && let Ok(restored) = tags.replace(TAG_END, "\"").try_into()
+        {
+            *value = restored;
+            was_marked = true;
+        }
+    }
+    was_marked
 }

@@ -5,7 +5,6 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use mesh_route::policy_admits;
 use ppp::{HeaderResult, v1, v2};
 use rustls::ServerConfig;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -121,7 +120,7 @@ async fn pass_on(
     permit.is_answered = true;
     let mut record =
         Record::new(Some(&gateway.shared.meter), service.fallback_edge(port), Client::Outside(client), None);
-    if !policy_admits(service.policy(), client, port) {
+    if !service.admit(client, port) {
         record.conclude(|counts| counts.denied += 1);
         return None;
     }

@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use imbl::OrdMap;
 use ipnet::IpNet;
 use mesh_policy::RuleList;
-use mesh_route::{Host, Routing};
+use mesh_route::{Host, Routing, Scheme, Validity};
 use minicbor::{Decode, Encode};
 
+pub use super::readiness::Unready;
 pub use crate::forward::{Backend, Canary, Method, Role, Upstream};
 use crate::table::changes;
 
@@ -19,11 +21,19 @@ pub struct Table {
     pub settings: Settings,
     /// The services that use the gateway, by name.
     pub services: OrdMap<String, Service>,
-    /// The certificate of each host. A host without an entry uses the entry of its wildcard.
+    /// The certificate of each host. [`Validity::replaces`] decides when a host uses the entry of its wildcard.
     pub certificates: OrdMap<Host, Certificate>,
 }
 
 impl Table {
+    /// Returns whether a route needs a certificate or passwords, although the table has none of them.
+    pub fn lacks_keys(&self) -> bool {
+        let mut routes = self.services.values().flat_map(|it| &it.routing.routes);
+        self.certificates.is_empty()
+            && self.services.values().all(|it| it.secrets.is_empty())
+            && routes.any(|it| it.scheme != Scheme::Http || it.options.basic_auth.is_some())
+    }
+
     /// Returns the update that turns `previous` into this table. Without `previous`, the update replaces any table.
     pub fn update(&self, previous: Option<&Self>) -> Update {
         Update {
@@ -69,6 +79,9 @@ pub struct Settings {
     pub nodes: Vec<IpAddr>,
     #[n(5)]
     pub http_port: u16,
+    /// The reason why the readiness URL fails.
+    #[n(6)]
+    pub unready: Option<Unready>,
 }
 
 /// The routes and tasks of one service.
@@ -93,6 +106,8 @@ pub struct Certificate {
     pub chain: String,
     #[n(1)]
     pub key: Secret,
+    #[n(2)]
+    pub validity: Validity,
 }
 
 /// A text that `Debug` hides.
@@ -114,4 +129,7 @@ pub struct Status {
     pub routes: BTreeMap<String, String>,
     #[n(1)]
     pub certificates: BTreeMap<Host, String>,
+    /// The rest of [`mesh_route::READINESS_NOTICE`], which is zero if no load balancer checks the node.
+    #[n(2)]
+    pub notice: Duration,
 }

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::Request;
 use hyper::body::Incoming;
-use hyper::header::{COOKIE, HOST, HeaderName, HeaderValue, SET_COOKIE};
+use hyper::header::{CACHE_CONTROL, COOKIE, HOST, HeaderName, HeaderValue, SET_COOKIE};
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, PathAndQuery};
-use mesh_route::{AmbiguousPath, ForwardAuth, Host, RequestPath, Route, Scheme, policy_admits};
+use hyper::{HeaderMap, Request, StatusCode};
+use mesh_route::{AmbiguousPath, ForwardAuth, Host, RequestPath, Route, Scheme};
 use tokio::time::timeout;
 
-use super::Gateway;
-use super::compress::compress;
+use super::compress::{compress, mark_tag, unmark_tags};
 use super::forwarded::{self, Origin, is_alias};
 use super::routes::{Entry, Service};
+use super::{Gateway, readiness};
 use crate::forward::{self, Client, Record, Target, Upload, headers};
 use crate::report::Edge;
 use crate::serve::clients::ConnectionPermit;
@@ -45,7 +45,8 @@ impl Connection {
             Ok(exchange) => exchange,
             Err(refusal) => return Response::from(refusal).map(Download::new),
         };
-        let response = Router { connection: &self, exchange: &mut exchange, origin }.route().await;
+        let response =
+            Router { connection: &self, exchange: &mut exchange, origin, cookies: Vec::new() }.route().await;
         exchange.finish(response)
     }
 }
@@ -55,11 +56,17 @@ struct Router<'a> {
     connection: &'a Connection,
     exchange: &'a mut Exchange,
     origin: Origin,
+    /// The `Set-Cookie` headers of the authentication service's approval.
+    cookies: Vec<HeaderValue>,
 }
 
 impl<'a> Router<'a> {
     async fn route(&mut self) -> Result<Response, Refusal> {
         self.exchange.check_support()?;
+        if self.exchange.head.uri.path() == readiness::PATH {
+            let gateway = &self.connection.gateway;
+            return Ok(gateway.checks.respond(gateway.routes.load().settings.unready));
+        }
         let host = take_authority(&mut self.exchange.head).ok_or(Refusal::Host)?.host().parse::<Host>().ok();
         headers::prepare_request(&mut self.exchange.head, &self.exchange.upload);
         self.origin.describe(&mut self.exchange.head.headers);
@@ -69,11 +76,12 @@ impl<'a> Router<'a> {
         if let Some(authorization) = token.and_then(|token| routes.settings.challenges.get(token)) {
             return Ok(response::text(authorization.clone()));
         }
+        let is_named = host.is_some();
         let Some(host) = host.filter(|host| !host.is_wildcard() && routes.has_route(host)) else {
             let (service, fallback) = routes.fallback.clone().ok_or(Refusal::NoRoute)?;
             drop(routes);
             // A browser reuses a connection for all hosts in its certificate (RFC 9113, section 9.1.1).
-            if self.connection.is_tls {
+            if self.connection.is_tls && (is_named || fallback.https.is_some()) {
                 return Err(if fallback.https.is_some() { Refusal::Misdirected } else { Refusal::NoRoute });
             }
             return self.serve_fallback(&service, fallback.http.ok_or(Refusal::NoRoute)?).await;
@@ -83,8 +91,14 @@ impl<'a> Router<'a> {
         drop(routes);
 
         self.start_record(Arc::clone(&entry.edge), entry.route.options.access_log.then_some(&host));
+        // The client can have its tag from another route, so this does not depend on the options.
+        let has_compressed_copy = unmark_tags(&mut self.exchange.head.headers);
         let mut response = self.serve(&entry, &host, &path).await.unwrap_or_else(Response::from);
         forwarded::set_all(response.headers_mut(), &entry.parsed.response_headers);
+        self.renew_session(response.headers_mut());
+        if has_compressed_copy && response.status() == StatusCode::NOT_MODIFIED {
+            mark_tag(response.headers_mut());
+        }
         if !self.origin.is_secure {
             // RFC 6797, section 7.2
             response.headers_mut().remove(hyper::header::STRICT_TRANSPORT_SECURITY);
@@ -122,7 +136,7 @@ impl<'a> Router<'a> {
     async fn serve_fallback(&mut self, service: &Service, port: u16) -> Result<Response, Refusal> {
         let client = self.origin.client;
         self.start_record(service.fallback_edge(port), None);
-        if !policy_admits(service.policy(), client, port) {
+        if !service.admit(client, port) {
             return Err(self.deny());
         }
         self.remove_identity(service);
@@ -135,7 +149,7 @@ impl<'a> Router<'a> {
         if route.disabled.is_some() {
             return Err(Refusal::Disabled);
         }
-        if !route.admits(client, service.policy()) {
+        if !service.admit(client, route.port) || !route.admits(client) {
             return Err(self.deny());
         }
         if let Some(location) = self.redirect(route, host) {
@@ -241,13 +255,15 @@ impl<'a> Router<'a> {
         head.headers.insert(HOST, value(&format!("{}:{}", check.service, check.port))?);
 
         let (target, empty) = (Target { protocol, ..self.target(check.port) }, Upload::default());
-        let mut uncounted = Record::new(None, Arc::clone(edge), Client::Outside(target.client), None);
+        let mut uncounted =
+            Record::new(None, Arc::clone(edge), Client::Outside(target.client), Some((&head, &empty)));
         let verdict =
             timeout(AUTH_TIMEOUT, forward::send(&balancer, target, &mut head, &empty, &mut uncounted)).await;
         let Ok(Ok((verdict, lease))) = verdict else { return Err(Refusal::Authenticator) };
         if !verdict.status().is_success() {
             return Ok(Some(self.exchange.relay(verdict, lease)));
         }
+        self.cookies.extend(verdict.headers().get_all(SET_COOKIE).iter().cloned());
         for name in check.headers.iter().filter_map(|name| name.parse::<HeaderName>().ok()) {
             self.exchange
                 .head
@@ -255,6 +271,17 @@ impl<'a> Router<'a> {
                 .extend(verdict.headers().get_all(&name).iter().map(|it| (name.clone(), it.clone())));
         }
         Ok(None)
+    }
+
+    /// Adds the approval's cookies to a response. The task's own cookies follow, so that a logout takes precedence.
+    fn renew_session(&mut self, headers: &mut HeaderMap) {
+        if !self.cookies.is_empty() {
+            self.cookies.extend(headers.get_all(SET_COOKIE).iter().cloned());
+            headers.remove(SET_COOKIE);
+            headers.extend(self.cookies.drain(..).map(|cookie| (SET_COOKIE, cookie)));
+            // The task may have allowed a shared cache to store the response.
+            headers.append(CACHE_CONTROL, HeaderValue::from_static("private"));
+        }
     }
 
     async fn forward(&mut self, service: &Service, target: Target<'_>) -> Result<Response, Refusal> {

@@ -1,13 +1,18 @@
 //! The gateway's table, parsed and indexed for requests.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::UNIX_EPOCH;
 
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::uri::PathAndQuery;
 use imbl::OrdMap;
-use mesh_policy::RuleList;
-use mesh_route::{AmbiguousPath, BackendProtocol, Fallback, ForwardAuth, Host, RequestPath, Route, Scheme};
+use mesh_policy::{Label, PolicyCount, Verdict};
+use mesh_route::{
+    AmbiguousPath, BackendProtocol, Fallback, ForwardAuth, Host, RequestPath, Route, Scheme, Validity,
+    policy_verdict,
+};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
@@ -15,6 +20,7 @@ use rustls::sign::CertifiedKey;
 use super::auth::Passwords;
 use super::protocol::{self, Certificate, Settings, Status, Update};
 use crate::forward::Balancer;
+use crate::lock;
 use crate::report::{Edge, Source};
 use crate::table::remove_unlisted;
 
@@ -27,8 +33,14 @@ pub struct Routes {
     pub services: OrdMap<String, Arc<Service>>,
     pub fallback: Option<(Arc<Service>, Fallback)>,
     hosts: OrdMap<Host, Vec<Arc<Entry>>>,
-    certificates: OrdMap<Host, Arc<CertifiedKey>>,
+    certificates: OrdMap<Host, Served>,
     certificate_errors: BTreeMap<Host, String>,
+}
+
+#[derive(Clone)]
+struct Served {
+    key: Arc<CertifiedKey>,
+    validity: Validity,
 }
 
 pub struct Service {
@@ -39,6 +51,8 @@ pub struct Service {
     pub identity_headers: Vec<String>,
     /// Whether any route has access rules.
     pub is_restricted: bool,
+    /// The number of requests with each verdict of `mesh.clients`, since the rules or the routes last changed.
+    verdicts: Mutex<BTreeMap<Verdict, u64>>,
     /// The table's entry, without its upstream.
     source: protocol::Service,
 }
@@ -52,9 +66,23 @@ impl Service {
         self.edge("*".to_owned(), port)
     }
 
-    /// Returns the rules of `mesh.clients`.
-    pub fn policy(&self) -> Option<&RuleList> {
-        self.source.clients.as_ref()
+    /// Returns whether `mesh.clients` lets `client` reach `port`, and counts the verdict.
+    pub fn admit(&self, client: IpAddr, port: u16) -> bool {
+        let Some(list) = &self.source.clients else { return true };
+        let verdict = policy_verdict(list, client, port);
+        let is_admitted = verdict != Verdict::Denied;
+        *lock(&self.verdicts).entry(verdict).or_default() += 1;
+        is_admitted
+    }
+
+    pub fn policy_counts(&self) -> impl Iterator<Item = PolicyCount> {
+        let verdicts = lock(&self.verdicts).clone().into_iter();
+        verdicts.map(|(verdict, count)| PolicyCount {
+            service: self.name.clone(),
+            label: Label::Clients,
+            verdict,
+            count,
+        })
     }
 }
 
@@ -112,8 +140,8 @@ impl Routes {
         }
         for (host, certificate) in update.certificates {
             new.certificate_errors.remove(&host);
-            match certificate.as_ref().map(certified_key) {
-                Some(Ok(key)) => drop(new.certificates.insert(host, key.into())),
+            match certificate.as_ref().map(parse_certificate) {
+                Some(Ok(served)) => drop(new.certificates.insert(host, served)),
                 Some(Err(error)) => drop(new.certificate_errors.insert(host, error)),
                 None => drop(new.certificates.remove(&host)),
             }
@@ -145,8 +173,14 @@ impl Routes {
             .iter()
             .map(|route| &route.options)
             .any(|it| it.basic_auth.is_some() || it.forward_auth.is_some() || it.clients.is_some());
-        let service =
-            Arc::new(Service { name: name.clone(), balancer, identity_headers, is_restricted, source });
+        let service = Arc::new(Service {
+            name: name.clone(),
+            balancer,
+            identity_headers,
+            is_restricted,
+            verdicts: Mutex::default(),
+            source,
+        });
         for mut route in service.source.routing.routes.iter().cloned() {
             let parsed = Parsed::new(&route, &service.source).unwrap_or_else(|reason| {
                 route.disabled.get_or_insert(reason);
@@ -190,6 +224,7 @@ impl Routes {
         Status {
             routes: disabled.collect(),
             certificates: missing.chain(self.certificate_errors.clone()).collect(),
+            ..Status::default()
         }
     }
 
@@ -225,16 +260,21 @@ impl Routes {
     }
 
     pub fn certificate(&self, host: &Host) -> Option<Arc<CertifiedKey>> {
-        self.certificates.get(host).or_else(|| self.certificates.get(&host.wildcard()?)).cloned()
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos().try_into().unwrap_or(u64::MAX);
+        let own = self.certificates.get(host);
+        let wildcard = host.wildcard().and_then(|it| self.certificates.get(&it));
+        let wildcard = wildcard.filter(|it| it.validity.replaces(own.map(|own| own.validity), now));
+        wildcard.or(own).map(|it| Arc::clone(&it.key))
     }
 }
 
 /// Parses a certificate. The error omits the parser's message, which can quote the key.
-fn certified_key(Certificate { chain, key }: &Certificate) -> Result<CertifiedKey, String> {
+fn parse_certificate(Certificate { chain, key, validity }: &Certificate) -> Result<Served, String> {
     let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<_, _>>();
     let chain = chain.map_err(|_| "the certificate is not valid PEM")?;
     let key =
         PrivateKeyDer::from_pem_slice(key.0.as_bytes()).map_err(|_| "the private key is not valid PEM")?;
     CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider())
+        .map(|key| Served { key: key.into(), validity: *validity })
         .map_err(|error| error.to_string())
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use mesh_helper::protocol::Channel;
 use mesh_helper::server::{Descriptors, Drain, Progress, Sandbox, Service};
 use mesh_helper::{Error, Helper as _, Location};
+use nix::sched::{CloneFlags, unshare};
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, Notify};
 
@@ -33,6 +34,10 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(bound.map(Into::into))
     };
     mesh_helper::server::main::<Server, ()>(arguments, listen, |location, ()| {
+        if location.netns.is_none() {
+            // The process on the readiness port needs no tasks, and must not be able to connect to the host.
+            unshare(CloneFlags::CLONE_NEWNET).map_err(Error::io("leave the host's network namespace"))?;
+        }
         location.enter_namespace().map(|()| Gateway::new())
     })
 }
@@ -78,14 +83,15 @@ impl Service for Server {
             Request::Configure(version, update) => {
                 let mut table = self.table.lock().await;
                 merge(&mut table, update.clone());
-                let Status { routes, certificates } = self.gateway.configure(update);
+                let Status { routes, certificates, notice } = self.gateway.configure(update);
                 self.configured.notify_one();
                 vec![Reply::Configured(
                     version,
-                    Status { routes: bounded(routes), certificates: bounded(certificates) },
+                    Status { routes: bounded(routes), certificates: bounded(certificates), notice },
                 )]
             }
             Request::Measure(query) => vec![Reply::Measured(self.gateway.measure(query, session))],
+            Request::PolicyCounts => vec![Reply::PolicyCounts(self.gateway.policy_counts())],
             Request::Keys => {
                 let Update { services, certificates, .. } = self.table.lock().await.clone();
                 let secrets: BTreeMap<_, _> =

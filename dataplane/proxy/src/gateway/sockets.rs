@@ -6,19 +6,26 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use mesh_helper::{Error, Location};
 use socket2::{Domain, Socket, Type};
 
-/// Binds the HTTP port and the HTTPS port on all IPv4 and IPv6 addresses. Fails if a port is in use.
+/// Binds the HTTP port and the HTTPS port on all IPv4 and IPv6 addresses. Without an HTTPS port, returns the
+/// readiness port twice. Fails if a port is in use.
 pub(super) fn bind(location: &Location) -> Result<[Socket; 2], Error> {
-    let open = |port, scheme| {
+    let open = |port, flags| {
         let explain = |error: io::Error| match error.kind() {
             ErrorKind::AddrInUse => io::Error::other(format!(
-                "another process uses the port; stop that process, or run `meshctl swarm update` with \
-                 --gateway-{scheme}-port or --gateway-constraint"
+                "another process uses the port; stop that process, or run `meshctl swarm update` with {flags}"
             )),
             _ => error,
         };
         bind_port(port).map_err(explain).map_err(Error::io(format!("listen on port {port}/tcp")))
     };
-    Ok([open(location.listen.port(), "http")?, open(location.second_port.unwrap_or(443), "https")?])
+    let Some(https) = location.second_port else {
+        let socket = open(location.listen.port(), "--readiness-port")?;
+        return Ok([socket.try_clone().map_err(Error::io("duplicate the listener"))?, socket]);
+    };
+    Ok([
+        open(location.listen.port(), "--gateway-http-port or --gateway-constraint")?,
+        open(https, "--gateway-https-port or --gateway-constraint")?,
+    ])
 }
 
 fn bind_port(port: u16) -> io::Result<Socket> {

@@ -6,6 +6,7 @@ use std::{fmt, io};
 use arc_swap::ArcSwap;
 use rustls::ServerConfig;
 use rustls::crypto::ring::{Ticketer, default_provider};
+use rustls::pki_types::PrivateKeyDer;
 use rustls::server::{Accepted, Acceptor, ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio::io::AsyncReadExt as _;
@@ -15,13 +16,21 @@ use super::routes::Routes;
 use crate::forward::BUFFER_MAX;
 
 pub fn config(routes: Arc<ArcSwap<Routes>>) -> Result<Arc<ServerConfig>, rustls::Error> {
+    let resolver = Resolver { routes, nameless: self_signed()?.into() };
     let builder = ServerConfig::builder_with_provider(default_provider().into())
         .with_safe_default_protocol_versions()?;
-    let mut config = builder.with_no_client_auth().with_cert_resolver(Arc::new(Resolver(routes)));
+    let mut config = builder.with_no_client_auth().with_cert_resolver(Arc::new(resolver));
     config.alpn_protocols = ["h2", "http/1.1", "http/1.0"].map(Vec::from).into();
     config.ignore_client_order = true;
     config.ticketer = Ticketer::new()?;
     Ok(config.into())
+}
+
+fn self_signed() -> Result<CertifiedKey, rustls::Error> {
+    let made = rcgen::generate_simple_self_signed(["gateway.invalid".to_owned()])
+        .map_err(|error| rustls::Error::General(error.to_string()))?;
+    let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
+    CertifiedKey::from_der(vec![made.cert.into()], key, &default_provider())
 }
 
 /// Reads the `ClientHello`. Also returns the bytes that were read, so that the connection can be passed on.
@@ -47,11 +56,17 @@ pub async fn read_hello(stream: &mut TcpStream) -> io::Result<(Accepted, Vec<u8>
     }
 }
 
-struct Resolver(Arc<ArcSwap<Routes>>);
+struct Resolver {
+    routes: Arc<ArcSwap<Routes>>,
+    /// The certificate for clients that connect by address, which send no server name (RFC 6066, section 3). A route's
+    /// certificate would reveal its host to every scanner.
+    nameless: Arc<CertifiedKey>,
+}
 
 impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.0.load().certificate(&hello.server_name()?.parse().ok()?)
+        let Some(name) = hello.server_name() else { return Some(Arc::clone(&self.nameless)) };
+        self.routes.load().certificate(&name.parse().ok()?)
     }
 }
 

@@ -74,8 +74,7 @@ impl Exchange {
     /// Converts a task's response for the client.
     pub fn relay(&mut self, mut response: Response<Incoming>, lease: Lease) -> Response {
         self.lease = Some(lease);
-        let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-        headers::remove_hop_by_hop(response.headers_mut(), switches);
+        headers::prepare_response(&mut response);
         if std::mem::replace(response.version_mut(), Version::HTTP_11) != Version::HTTP_2 {
             return response.map(boxed);
         }

@@ -7,7 +7,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
 use crate::support::*;
-use crate::third_party::{Server, haproxy};
+use crate::third_party::{caddy, haproxy};
 
 /// Requests that all three proxies must treat alike. `|` ends a line, and `@` stands for the version and the host.
 const ORDINARY: &[&str] = &[
@@ -104,9 +104,7 @@ async fn outcome(proxy: SocketAddr, task: &Task, case: &str) -> Outcome {
 #[ignore = "needs Caddy and HAProxy"]
 async fn gateway_agrees_with_caddy_and_haproxy() {
     let (world, task) = World::with_task(Options::default()).await;
-    let config =
-        format!("{{\nadmin off\n}}\nhttp://:PORT {{\nbind 127.0.0.1\nreverse_proxy {}\n}}\n", task.address);
-    let caddy = Server::start("caddy run --adapter caddyfile --config", &config).await;
+    let caddy = caddy(task.address).await;
     let haproxy = haproxy("http", &task.address.to_string()).await;
     let mut differences = Vec::new();
     for case in ORDINARY.iter().chain(UNUSUAL) {

@@ -1,10 +1,13 @@
 //! Tests of a gateway and a request proxy in this process, with real sockets on loopback.
 #![cfg(test)]
 
+mod access;
 mod balancing;
 mod differential;
 mod options;
+mod readiness;
 mod request_proxy;
 mod support;
 mod third_party;
 mod traps;
+mod untidy;

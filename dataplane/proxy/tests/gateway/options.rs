@@ -113,7 +113,7 @@ async fn headers_and_body_limit_apply() {
     .await;
     let response = world.get("/", "X_A: evil\r\nX-B: evil\r\n").await;
     assert_has(&response, &["x-a: 1\n", "X-C: 3\r\n"]);
-    assert!(!response.contains("evil") && !response.contains("Etag"), "{response}");
+    assert!(!response.contains("evil") && !response.to_lowercase().contains("etag"), "{response}");
     assert_eq!(statuses(&world.post("/", "four").await), [200]);
     assert_has(&world.post("/", &"x".repeat(16 << 20)).await, &[" 413 ", "X-C: 3\r\n"]);
     let chunked = request("POST /", "Transfer-Encoding: chunked\r\n") + "5\r\nfive!\r\n0\r\n\r\n";
@@ -127,7 +127,10 @@ async fn compression_does_not_delay_streams() {
         Request::post("https://a.example.test/echo").header("accept-encoding", "gzip").body(()).unwrap();
     let (response, mut body) = world.http2().await.send_request(request, false).unwrap();
     let (mut response, mut decoder) = (response.await.unwrap(), flate2::write::GzDecoder::new(Vec::new()));
-    assert_eq!(["etag", "vary"].map(|name| response.headers()[name].clone()), ["W/\"1\"", "accept-encoding"]);
+    assert_eq!(
+        ["etag", "vary"].map(|name| response.headers()[name].clone()),
+        ["\"1-mesh-gzip\"", "accept-encoding"]
+    );
     body.send_data("first".into(), false).unwrap();
     while decoder.get_ref() != b"first" {
         decoder.write_all(&soon(response.body_mut().data()).await.unwrap().unwrap()).unwrap();

@@ -13,7 +13,7 @@ use mesh_helper::server::Drain;
 use mesh_proxy::report::{METHODS_MAX, Measurements, Query, Report};
 use mesh_proxy::request_proxy::RequestProxy;
 use mesh_proxy::request_proxy::protocol::{Endpoint, Frontend, Table, Upstream};
-use mesh_route::{AppProtocol, Prefix};
+use mesh_route::{AppProtocol, Prefix, Retry};
 use mesh_traffic::GrpcStatus;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
@@ -25,15 +25,15 @@ const OUTBOUND: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 77);
 const UNAVAILABLE: &str = "HTTP/1.1 503 No\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
 
 /// A proxy with one caller and one frontend.
-struct Node {
+pub struct Node {
     proxy: Arc<RequestProxy>,
     table: Table,
-    address: SocketAddr,
+    pub address: SocketAddr,
 }
 
 impl Node {
     /// Starts a proxy for a service with `tasks` tasks, all of which are served by the returned listener.
-    async fn start(tasks: u8, change: impl FnOnce(&mut Upstream)) -> (Self, TcpListener) {
+    pub async fn start(tasks: u8, change: impl FnOnce(&mut Upstream)) -> (Self, TcpListener) {
         let ((own, address), (listener, served)) = (listen("127.0.0.1:0").await, listen("127.0.0.1:0").await);
         let (proxy, mut table, mut upstream) = (RequestProxy::new(), Table::default(), Upstream::default());
         tokio::spawn(Arc::clone(&proxy).serve(own, Drain::default()));
@@ -199,9 +199,10 @@ async fn method_that_only_expires_is_named() {
 
 #[tokio::test]
 async fn processed_post_is_repeated_only_under_listed_path() {
-    let (node, listener) = Node::start(9, |it| it.requests.retry = vec!["/safe".parse().unwrap()]).await;
+    let (node, listener) =
+        Node::start(9, |it| it.requests.retry = Retry::Paths(vec!["/safe".parse().unwrap()])).await;
     for (response, status) in [("", 502), (UNAVAILABLE, 503)] {
-        for (path, retries) in [("/safe/x", 2), ("/safer", 0), ("/safe/../pay", 0)] {
+        for (path, retries) in [("/safe/x", 1), ("/safer", 0), ("/safe/../pay", 0)] {
             let client = open(node.address, &request(&format!("POST {path}"), "")).await;
             for _ in 0..=retries {
                 answer(&listener, response).await;
@@ -211,6 +212,29 @@ async fn processed_post_is_repeated_only_under_listed_path() {
                 (vec![status], retries),
                 "{path}"
             );
+        }
+    }
+}
+
+#[tokio::test]
+async fn crashing_request_reaches_at_most_two_tasks() {
+    for (retry, crashes) in
+        [(Retry::Never, 1), (Retry::Idempotent, 2), (Retry::Paths(vec![Prefix::default()]), 2)]
+    {
+        for refusals in [0, 1] {
+            let (node, listener) = Node::start(4, |it| {
+                it.requests.retry = retry.clone();
+                it.backends[0].weight = 100;
+                it.backends[..refusals].iter_mut().for_each(|it| it.address = OUTBOUND.into());
+            })
+            .await;
+            let client = open(node.address, &request("GET /", "")).await;
+            for _ in 0..crashes {
+                answer(&listener, "").await;
+            }
+            let _survivors = Task::serve(listener);
+            assert_eq!(statuses(&rest(client).await), [502], "{retry:?}");
+            assert_eq!(total(&node.report()).retries, (refusals + crashes - 1) as u64);
         }
     }
 }
@@ -325,7 +349,7 @@ async fn events_omit_query_parameters_and_credentials() {
 
 #[tokio::test]
 async fn retried_call_gets_rest_of_deadline_and_expires() {
-    let mut channel = Channel::open(|it| it.requests.retry = vec![Prefix::default()]).await;
+    let mut channel = Channel::open(|it| it.requests.retry = Retry::Paths(vec![Prefix::default()])).await;
     let (response, _body) = channel.call("Cart/Add", "60S");
     assert_eq!(channel.end(14).await["grpc-timeout"], "60S");
     let (retry, _silent) = channel.accept().await;

@@ -60,10 +60,15 @@ impl World {
     }
 
     pub fn renew(&mut self) {
-        let made = rcgen::generate_simple_self_signed(["*.example.test".to_owned()]).unwrap();
-        let certificate =
-            Certificate { chain: made.cert.pem(), key: Secret(made.signing_key.serialize_pem()) };
-        self.table.certificates.insert("*.example.test".parse().unwrap(), certificate);
+        self.certify("*.example.test", mesh_route::Validity { not_after: u64::MAX, is_internal: false });
+    }
+
+    pub fn certify(&mut self, host: &str, validity: mesh_route::Validity) {
+        let made = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
+        let key = Secret(made.signing_key.serialize_pem());
+        self.table
+            .certificates
+            .insert(host.parse().unwrap(), Certificate { chain: made.cert.pem(), key, validity });
         self.apply();
     }
 

@@ -1,5 +1,6 @@
 //! Runs the gateway with other projects' clients and servers.
 
+use std::env::var;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -16,10 +17,11 @@ pub struct Server {
 }
 
 impl Server {
-    /// Runs `command` with a file that holds `config`, in which `PORT` stands for a free port.
+    /// Runs `command` with a file that holds `config`. In both, `PORT` stands for a free port.
     pub async fn start(command: &str, config: &str) -> Self {
         let (directory, address) = (tempfile::tempdir().unwrap(), listen("127.0.0.1:0").await.1);
-        let (file, words) = (directory.path().join("config"), command.split(' ').collect::<Vec<_>>());
+        let command = command.replace("PORT", &address.port().to_string());
+        let (file, words) = (directory.path().join("config.yml"), command.split(' ').collect::<Vec<_>>());
         std::fs::write(&file, config.replace("PORT", &address.port().to_string())).unwrap();
         let child = Command::new(words[0])
             .args(&words[1..])
@@ -36,6 +38,33 @@ impl Server {
         .await;
         Self { address, _resources: (child, directory) }
     }
+}
+
+pub async fn caddy(task: SocketAddr) -> Server {
+    let config = format!("{{\nadmin off\n}}\nhttp://:PORT {{\nbind 127.0.0.1\nreverse_proxy {task}\n}}\n");
+    Server::start("caddy run --adapter caddyfile --config", &config).await
+}
+
+pub async fn traefik(task: SocketAddr) -> Server {
+    let cache = var("XDG_CACHE_HOME").unwrap_or_else(|_| var("HOME").unwrap() + "/.cache");
+    let options =
+        "--global.checknewversion=false --entrypoints.web.address=127.0.0.1:PORT --providers.file.filename";
+    let config = format!(
+        "http:
+          routers:
+            web: {{rule: Host(`{HOST}`), service: web}}
+            ready: {{rule: Host(`ready`), service: noop@internal}}
+          services:
+            web: {{loadBalancer: {{servers: [url: 'http://{task}']}}}}"
+    );
+    let server = Server::start(&format!("{cache}/mesh/tools/traefik/bin/traefik {options}"), &config).await;
+    soon(async {
+        while statuses(&send(server.address, "GET / HTTP/1.0\r\nHost: ready\r\n\r\n").await) != [418] {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+    server
 }
 
 pub async fn haproxy(mode: &str, server: &str) -> Server {

@@ -1,8 +1,10 @@
 //! HTTP routes: their types, and the rules that select a route for a request. The crate does no I/O.
 //!
 //! `mesh-labels` parses a service's labels into a [`Routing`], the leader sends it to the nodes, and the gateway
-//! (`mesh-proxy`) serves it. The gateway and `meshctl explain` both decide with [`select()`] and [`Route::admits`].
+//! (`mesh-proxy`) serves it. The gateway and `meshctl explain` both decide with [`select()`], [`Route::admits`]
+//! and [`policy_verdict`].
 
+mod certificate;
 mod host;
 mod path;
 mod requests;
@@ -11,16 +13,23 @@ mod users;
 
 use std::fmt;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use ipnet::IpNet;
-use mesh_policy::{Peer, Rule, RuleList};
+use mesh_policy::{Peer, Rule, RuleList, Verdict};
 use minicbor::{Decode, Encode};
 
+pub use certificate::Validity;
 pub use host::Host;
 pub use path::{AmbiguousPath, Prefix, RequestPath};
-pub use requests::{AppProtocol, RequestOptions};
+pub use requests::{AppProtocol, RequestOptions, Retry};
 pub use select::select;
 pub use users::{Users, UsersError};
+
+/// Time for which a node keeps accepting connections after its readiness URL last reported success.
+pub const READINESS_NOTICE: Duration = Duration::from_secs(15);
+/// Maximum time for which a proxy finishes its requests after it has stopped accepting connections.
+pub const DRAIN_LIMIT: Duration = Duration::from_secs(30);
 
 /// An invalid host or path of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -92,26 +101,30 @@ pub struct Route {
 }
 
 impl Route {
-    /// Returns the rank among the routes that match a request. The longest path wins, and then the exact host.
-    pub fn precedence(&self) -> (usize, bool) {
-        (self.path.as_str().len(), !self.host.is_wildcard())
+    /// Returns the rank among the routes that match a request. The exact host wins, and then the longest path.
+    pub fn precedence(&self) -> (bool, usize) {
+        (!self.host.is_wildcard(), self.path.as_str().len())
     }
 
-    /// Returns whether `client` may use this route. `policy` is the service's `mesh.clients`.
-    pub fn admits(&self, client: IpAddr, policy: Option<&RuleList>) -> bool {
+    /// Returns whether `mesh.route.clients` lets `client` use this route.
+    pub fn admits(&self, client: IpAddr) -> bool {
         let is_listed = |subnets: &Vec<IpNet>| subnets.iter().any(|it| it.contains(&client.to_canonical()));
-        self.options.clients.as_ref().is_none_or(is_listed) && policy_admits(policy, client, self.port)
+        self.options.clients.as_ref().is_none_or(is_listed)
     }
 }
 
-/// Returns whether a service's `mesh.clients` lets `client` reach the TCP `port`. A list in audit mode admits all
-/// clients.
-pub fn policy_admits(policy: Option<&RuleList>, client: IpAddr, port: u16) -> bool {
-    let matches = |rule: &Rule| {
-        matches!(rule.peer, Peer::Subnet(subnet) if subnet.contains(&client.to_canonical()))
-            && rule.ports.is_none_or(|ports| ports.contains(port, false))
+/// Checks whether a service's `mesh.clients` lets `client` reach the TCP `port`. The narrowest matching subnet decides.
+pub fn policy_verdict(list: &RuleList, client: IpAddr, port: u16) -> Verdict {
+    let length = |rule: &Rule| match rule.peer {
+        Peer::Subnet(subnet) if subnet.contains(&client.to_canonical()) => Some(subnet.prefix_len()),
+        _ => None,
     };
-    policy.is_none_or(|list| list.audit || list.rules.iter().any(matches))
+    let of_port = list.rules.iter().filter(|rule| rule.ports.is_none_or(|ports| ports.contains(port, false)));
+    match of_port.filter_map(|rule| Some((length(rule)?, rule))).max() {
+        Some((_, rule)) => Verdict::Allowed(rule.clone()),
+        None if list.audit => Verdict::Audited,
+        None => Verdict::Denied,
+    }
 }
 
 impl fmt::Display for Route {

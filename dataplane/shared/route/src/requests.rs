@@ -13,12 +13,25 @@ pub struct RequestOptions {
     /// The TCP ports of the service's VIPs whose connections go through the request proxy.
     #[n(0)]
     pub ports: BTreeMap<u16, AppProtocol>,
-    /// The paths whose requests may be repeated although a task may have processed them.
     #[n(1)]
-    pub retry: Vec<Prefix>,
+    pub retry: Retry,
     /// Maximum time from the end of a request to the headers of its response, including retries.
     #[n(2)]
     pub timeout: Option<Duration>,
+}
+
+/// The failed requests that are repeated once although a task may have processed them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub enum Retry {
+    #[n(0)]
+    Never,
+    /// Requests with an idempotent method that got no response.
+    #[default]
+    #[n(1)]
+    Idempotent,
+    /// In addition to [`Self::Idempotent`], requests under these paths, even after a response such as 503.
+    #[n(2)]
+    Paths(#[n(0)] Vec<Prefix>),
 }
 
 /// The protocol of a port, without TLS.

@@ -2,7 +2,7 @@
 
 use crate::{AmbiguousPath, RequestPath, Route};
 
-/// Returns the candidate with the longest path that matches `path`. An exact host wins among equal paths.
+/// Returns the candidate that matches `path` and has the highest [precedence](Route::precedence).
 ///
 /// `candidates` are the routes of the request's host and of its [wildcard](crate::Host::wildcard). `describe` returns a
 /// candidate's service name and route. Fails if the request could bypass the access rules of another route.
@@ -18,7 +18,7 @@ pub fn select<'a, T>(
     };
     let (service, route) = describe(best);
     let is_bypassed = |(other_service, other): (&str, &Route)| {
-        let is_longer = || other.precedence() >= route.precedence() && other.path.may_match(path);
+        let outranks = || other.precedence() >= route.precedence() && other.path.may_match(path);
         let is_uncovered = || {
             route.options.strip_prefix
                 && !other.options.strip_prefix
@@ -26,7 +26,7 @@ pub fn select<'a, T>(
                 && !other.path.as_str().is_empty()
                 && other.path.may_match(rest)
         };
-        has_other_rules(other, route) && (is_longer() || is_uncovered())
+        has_other_rules(other, route) && (outranks() || is_uncovered())
     };
     if candidates.map(&describe).any(is_bypassed) { Err(AmbiguousPath) } else { Ok(Some(best)) }
 }

@@ -1,0 +1,65 @@
+//! The readiness URL, which load balancers check. The agent decides its state (`network/readiness.rs` in `mesh_agent`).
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use hyper::header::{CACHE_CONTROL, HeaderValue};
+use mesh_route::READINESS_NOTICE;
+use minicbor::{Decode, Encode};
+use tokio::time::Instant;
+
+use crate::lock;
+use crate::serve::response::{self, Response};
+
+/// The path of the URL, for any host and for requests without a host.
+pub const PATH: &str = "/.well-known/mesh/ready";
+
+/// The reason why a node should get no new connections. The message is public.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, thiserror::Error)]
+#[cbor(index_only)]
+pub enum Unready {
+    #[n(0)]
+    #[error("the node is drained")]
+    Drained,
+    #[n(1)]
+    #[error("the node is shutting down")]
+    ShuttingDown,
+    #[n(2)]
+    #[error("the node reaches no task")]
+    Isolated,
+    #[n(3)]
+    #[error("the node cannot configure its network")]
+    Network,
+    #[n(4)]
+    #[error("the gateway is not running")]
+    GatewayFailed,
+    #[n(5)]
+    #[error("the gateway has not received its keys")]
+    NoKeys,
+    #[n(6)]
+    #[error("the gateway is stopping")]
+    GatewayStopping,
+}
+
+/// The time of the last successful check.
+#[derive(Default)]
+pub struct Checks(Mutex<Option<Instant>>);
+
+impl Checks {
+    pub fn respond(&self, unready: Option<Unready>) -> Response {
+        let mut response =
+            response::text(unready.map_or_else(|| "ready\n".to_owned(), |it| format!("{it}\n")));
+        response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        match unready {
+            Some(_) => *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE,
+            None => *lock(&self.0) = Some(Instant::now()),
+        }
+        response
+    }
+
+    /// Returns the time for which a load balancer may still consider the node ready.
+    pub fn notice(&self) -> Duration {
+        lock(&self.0).map_or(Duration::ZERO, |at| READINESS_NOTICE.saturating_sub(at.elapsed()))
+    }
+}
