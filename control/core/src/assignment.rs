@@ -192,6 +192,9 @@ pub struct PeerView {
     /// Whether the node is down. It is never set while encryption is off.
     #[cbor(n(7), skip_if = "mesh_encoding::is_default")]
     pub is_away: bool,
+    /// Whether the node's availability is `drain`.
+    #[cbor(n(8), skip_if = "mesh_encoding::is_default")]
+    pub is_drained: bool,
 }
 
 impl PeerView {
@@ -206,6 +209,7 @@ impl PeerView {
             zone: None,
             candidates: Vec::new(),
             is_away: false,
+            is_drained: false,
         }
     }
 }
@@ -458,6 +462,11 @@ impl AssignmentUpdate {
 }
 
 impl AssignmentSet {
+    /// Returns whether any service of the cluster has a route or is the fallback.
+    pub fn has_routes(&self) -> bool {
+        self.services.values().any(|service| !service.routing.is_empty())
+    }
+
     /// Returns a secret for basic authentication. Assignments that were read from disk contain no secrets.
     pub fn route_secret(&self, name: &str) -> Option<&Data> {
         Some(&self.secrets.get(self.gateway.as_ref()?.secrets.get(name)?)?.data)

@@ -306,11 +306,12 @@ impl Leader {
     }
 
     /// Returns the timers that lead to new writes.
-    fn planning_timers(&self) -> [Option<Timestamp>; 5] {
+    fn planning_timers(&self) -> [Option<Timestamp>; 6] {
         [
             self.reports.wake_at(),
             self.orchestrator.wake_at(),
             self.orphans.wake_at(),
+            self.allocator.wake_at(),
             self.volume_tracker.wake_at(),
             self.volumes.wake_at(),
         ]

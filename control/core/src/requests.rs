@@ -1,5 +1,7 @@
 //! Checks the labels for balancing by request against the rest of a service's spec.
 
+use mesh_route::Retry;
+
 use crate::label::{PROTOCOL, RETRY, TIMEOUT};
 use crate::object::Service;
 use crate::port::Protocol;
@@ -27,7 +29,7 @@ fn idle_labels(spec: &ServiceSpec) -> impl Iterator<Item = (&'static str, &'stat
         || routing.fallback.is_some_and(|it| it.http.is_some());
     let all = [
         (!values.protocols.is_empty() && !spec.uses_request_proxy()).then_some((PROTOCOL, no_vip)),
-        (!values.retried_paths.is_empty() && !has_proxy).then_some((RETRY, no_proxy)),
+        (matches!(values.retry, Retry::Paths(_)) && !has_proxy).then_some((RETRY, no_proxy)),
         (values.request_timeout.is_some() && !has_proxy).then_some((TIMEOUT, no_proxy)),
     ];
     all.into_iter().flatten()

@@ -3,11 +3,12 @@
 pub(crate) mod access;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use mesh_route::{Host, Prefix, Route, Scheme, Users};
 
 use crate::label::{self, GatewayValues, OFF, excerpt, option_for, route_option};
-use crate::object::Service;
+use crate::object::{Node, Service};
 use crate::port::{DYNAMIC_PORTS, Port, Protocol};
 use crate::refusal::Refusal;
 use crate::spec::{Constraint, ConstraintKey, ServiceSpec};
@@ -140,10 +141,14 @@ fn check_redirect(store: &Store, spec: &ServiceSpec, route: &Route) -> Result<()
 
 /// Checks the gateway's settings against each other, the published ports and the nodes.
 pub(crate) fn check_settings(store: &Store, values: &GatewayValues) -> Result<(), Refusal> {
-    for (key, port) in [label::GATEWAY_HTTP_PORT, label::GATEWAY_HTTPS_PORT].into_iter().zip(values.ports()) {
-        let user = match store.tcp_publishers(port).next().filter(|_| store.has_gateway()) {
+    let readiness = values.readiness_port.map(|port| (label::READINESS_PORT, port));
+    let ports = [label::GATEWAY_HTTP_PORT, label::GATEWAY_HTTPS_PORT].into_iter().zip(values.ports());
+    for (key, port) in ports.chain(readiness) {
+        let is_readiness = key == label::READINESS_PORT;
+        let user = match store.tcp_publishers(port).next().filter(|_| is_readiness || store.has_gateway()) {
             Some(service) => format!("is published by service {}", service.spec.name),
             None if values.http_port == values.https_port => "cannot serve both HTTP and HTTPS".to_owned(),
+            None if is_readiness && values.ports().contains(&port) => "is a port of the gateway".to_owned(),
             None if port == 2377 => "is reserved for cluster management".to_owned(),
             None if DYNAMIC_PORTS.contains(&port) => {
                 "is in the range for automatically published ports".to_owned()
@@ -151,6 +156,9 @@ pub(crate) fn check_settings(store: &Store, values: &GatewayValues) -> Result<()
             None => continue,
         };
         return Err(invalid(key, format!("port {port} {user}; choose another port")));
+    }
+    if let Some((key, port)) = readiness.filter(|_| values.readiness_port != store.readiness_port()) {
+        check_unoccupied(key, port, store.nodes().filter(|node| !node.status.state.is_down_or_left()))?;
     }
     if values.proxy_protocol && values.trusted_proxies.is_empty() {
         return Err(invalid(
@@ -181,17 +189,23 @@ fn check_nodes(store: &Store, values: &GatewayValues) -> Result<(), Refusal> {
         return Err(invalid(label::GATEWAY_CONSTRAINT, reason));
     }
     for (key, port) in [label::GATEWAY_HTTP_PORT, label::GATEWAY_HTTPS_PORT].into_iter().zip(values.ports()) {
-        if let Some(port) = Port::new(port).filter(|_| !old.ports().contains(&port))
-            && let Some(node) = nodes().find(|it| it.description.listening.contains(&(port, Protocol::Tcp)))
-        {
-            let name = &node.description.hostname;
-            return Err(invalid(
-                key,
-                format!("a process on node {name} uses port {port}; stop it, or choose another port"),
-            ));
+        if !old.ports().contains(&port) {
+            check_unoccupied(key, port, nodes())?;
         }
     }
     Ok(())
+}
+
+/// Fails if a process on one of `nodes` listens on the TCP `port`, which the label `key` names.
+fn check_unoccupied<'a>(
+    key: &str,
+    port: u16,
+    mut nodes: impl Iterator<Item = &'a Arc<Node>>,
+) -> Result<(), Refusal> {
+    let user = |port| nodes.find(|it| it.description.listening.contains(&(port, Protocol::Tcp)));
+    let Some(node) = Port::new(port).and_then(user) else { return Ok(()) };
+    let name = &node.description.hostname;
+    Err(invalid(key, format!("a process on node {name} uses port {port}; stop it, or choose another port")))
 }
 
 /// Returns the reason why `route` responds with status 503, as far as the store shows it.
@@ -280,16 +294,7 @@ fn exposures(spec: &ServiceSpec) -> impl Iterator<Item = String> {
     let header = header.map(|(name, _)| format!("viewers and all nodes can read the value of the header {name}; do not put a credential in a label"));
     let fallback = spec.routing().fallback.map(|_| "the fallback gets all connections from private addresses, so a rule in it that admits those admits everyone; \
          make it read the client's address from X-Forwarded-For and the PROXY protocol".to_owned());
-    let is_audited =
-        spec.uses_gateway() && spec.labels.parsed().audit && spec.labels.contains_key(label::CLIENTS);
-    let audit = is_audited.then(|| {
-        format!(
-            "audit mode does not count the gateway's requests that {} would deny; use {} to see the clients",
-            label::CLIENTS,
-            label::ACCESS_LOG
-        )
-    });
-    [header, fallback, audit].into_iter().flatten()
+    [header, fallback].into_iter().flatten()
 }
 
 /// Names the nodes that receive private keys, if `spec` has the cluster's first HTTPS route.

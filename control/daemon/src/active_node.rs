@@ -266,6 +266,10 @@ impl ActiveNode {
         self.network.encryption.clone()
     }
 
+    pub fn gateway(&self) -> &mesh_agent::helpers::gateway::Gateway {
+        &self.network.gateway
+    }
+
     pub fn request_proxy(&self) -> &mesh_agent::helpers::request_proxy::RequestProxy {
         &self.network.request_proxy
     }

@@ -1,7 +1,7 @@
 //! Stops the node's tasks and helper processes when the host shuts down.
 //!
-//! 1. [`stop_service_tasks`] has the agent deregister, drain and stop the service tasks (`agent/host_shutdown.rs` in
-//!    `mesh_agent`).
+//! 1. [`stop_service_tasks`] takes the node out of external load balancers. It then has the agent deregister, drain and
+//!    stop the service tasks (`agent/host_shutdown.rs` in `mesh_agent`).
 //! 2. The daemon sends the final task statuses to the managers and stops its components.
 //! 3. [`stop_remaining`] stops all other containers and the helper processes. It needs no agent, so it also covers a
 //!    locked manager and `meshd --stop-tasks`.
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mesh_agent::handle::Event;
-use mesh_agent::helpers::encryption;
+use mesh_agent::helpers::{encryption, gateway};
 use mesh_agent::network::{dns_socket, stop_dns_server};
 use mesh_agent::saved_state::SavedStateFile;
 use mesh_agent::session::SessionState;
@@ -39,6 +39,7 @@ const MARGIN: Duration = Duration::from_secs(75);
 
 /// Deregisters and stops the service tasks of a running node.
 pub async fn stop_service_tasks(node: &ActiveNode) {
+    node.gateway().announce_host_shutdown().await;
     let mut session = node.session();
     let opened = timeout(SESSION_TIMEOUT, session.wait_for(SessionState::is_open));
     let deregister = opened.await.is_ok_and(|open| open.is_ok());
@@ -52,9 +53,12 @@ pub async fn stop_service_tasks(node: &ActiveNode) {
     within_grace_period(&tasks, done).await;
 }
 
-/// Stops every container that is still running, and then the helper processes. Errors are logged. The agent
-/// must not be running.
+/// Drains the gateway, and stops every container that is still running and then the helper processes. Errors are
+/// logged. The agent must not be running.
 pub async fn stop_remaining(config: &Config) {
+    if let Some(Err(error)) = within_grace_period(&[], gateway::drain(&config.run_dir)).await {
+        tracing::warn!(%error, "failed to drain the gateway");
+    }
     for runtime in NodeRuntime::used(config) {
         match runtime.config(config).open().await {
             Ok(runtime) => stop_containers(config, &*runtime).await,

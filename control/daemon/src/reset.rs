@@ -36,6 +36,7 @@ const RUN_ENTRIES: &[&str] = &[
     "gateway.",
     "manager-started",
     "netns",
+    "readiness.",
     "request-proxy.",
     "reserved-ports",
     "tasks",

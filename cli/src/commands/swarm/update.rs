@@ -11,7 +11,7 @@ use crate::output::Output;
 /// Arguments of `meshctl swarm update`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl swarm update --task-history-limit 10\n  meshctl swarm update --autolock\n  meshctl swarm update --acme-email ops@example.com\n  meshctl swarm update --cert-expiry 720h\n  meshctl swarm update --encryption on\n  meshctl swarm update --ingress-reply direct"
+    after_help = "Examples:\n  meshctl swarm update --task-history-limit 10\n  meshctl swarm update --autolock\n  meshctl swarm update --acme-email ops@example.com\n  meshctl swarm update --cert-expiry 720h\n  meshctl swarm update --encryption on\n  meshctl swarm update --ingress-reply direct\n  meshctl swarm update --readiness-port 8099"
 )]
 pub struct UpdateArgs {
     #[command(flatten)]

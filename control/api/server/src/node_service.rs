@@ -337,8 +337,7 @@ impl Node for NodeService {
     }
 
     async fn policy_counts(&self, _: Request<Done>) -> Reply<Document> {
-        let counts = self.observe.backend.dataplane()?.policy_counts();
-        document(&counts.map_err(|error| Status::internal(error.to_string()))?)
+        document(&self.observe.backend.policy_counts().await?)
     }
 
     async fn check_connection(&self, request: Request<CheckConnectionRequest>) -> Reply<Document> {

@@ -29,6 +29,7 @@ use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, PeerPath, Vip}
 use mesh_dataplane::Dataplane;
 use mesh_dns::question::{Explanation, Question};
 use mesh_manager::convergence::ConvergenceStatus;
+use mesh_policy::PolicyCount;
 use tokio::sync::watch::Receiver;
 
 use self::flows::query::FlowQuery;
@@ -74,6 +75,9 @@ pub trait ObserveBackend: Send + Sync + 'static {
 
     /// Returns the counters of this node's dataplane and DNS server.
     async fn counters(&self) -> Result<Counters, ApiError>;
+
+    /// Returns the verdicts of network policy that this node's dataplane and gateway have counted.
+    async fn policy_counts(&self) -> Result<Vec<PolicyCount>, ApiError>;
 
     /// Returns this node's metrics. The caller fills in the cluster metrics from the store.
     async fn metrics(&self) -> Metrics;

@@ -37,8 +37,8 @@ pub struct PolicyRule {
     pub rule: String,
     /// The action applied to matching traffic: `allow`, `audit` or `deny`.
     pub action: String,
-    /// Number of connections that the rule has allowed, or number of packets and DNS queries that matched no rule. A
-    /// node discards its count when it no longer runs a task of the service.
+    /// Number of connections that the rule has allowed, or number of packets and DNS queries that matched no rule.
+    /// The gateway counts requests. A node discards its count when it no longer runs a task of the service.
     pub count: u64,
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
-use mesh_route::{AppProtocol, Prefix};
+use mesh_route::{AppProtocol, Prefix, Retry};
 
 use crate::value::{Value, ValueError};
 
@@ -26,10 +26,10 @@ pub(crate) fn protocols(value: Value) -> Result<BTreeMap<u16, AppProtocol>, Valu
     value.parse_as("list", "at most 16 ports, and each port once", |_| is_valid.then_some(ports))
 }
 
-pub(crate) fn retried_paths(value: Value) -> Result<Vec<Prefix>, ValueError> {
+pub(crate) fn retry(value: Value) -> Result<Retry, ValueError> {
     let paths = match value.text {
         "true" | "on" => vec![Prefix::default()],
-        "false" | "off" => Vec::new(),
+        "false" | "off" => return Ok(Retry::Never),
         _ => value.list(|entry| {
             // An empty entry, such as an undefined Compose variable, would match every path.
             entry.parse_as("path", "true, false, or paths such as /search,/shop.Cart/Get", |text| {
@@ -37,5 +37,5 @@ pub(crate) fn retried_paths(value: Value) -> Result<Vec<Prefix>, ValueError> {
             })
         })?,
     };
-    value.parse_as("list", "at most 64 paths", |_| (paths.len() <= PATHS_MAX).then_some(paths))
+    value.parse_as("list", "at most 64 paths", |_| (paths.len() <= PATHS_MAX).then_some(Retry::Paths(paths)))
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use jiff::tz::TimeZone;
 use mesh_policy::{Label, Ports, Rule};
-use mesh_route::{AppProtocol, Prefix, RequestOptions};
+use mesh_route::{AppProtocol, RequestOptions, Retry};
 use minicbor::{Decode, Encode};
 
 use crate::cron::{Overlap, Schedule, time_zone};
@@ -54,14 +54,14 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
         if_invalid: BTreeMap::new() => "the default",
     }
 
-    /// Lets a proxy repeat failed requests even if a task may have processed them. It requires `mesh.protocol` or a
-    /// route. `--retry` sets this label.
-    RETRY = "mesh.retry" => retried_paths: Vec<Prefix> {
+    /// Lets a proxy repeat a failed request once, even if a task may have processed it. It requires `mesh.protocol` or a
+    /// route. With `false`, no delivered request is repeated. `--retry` sets this label.
+    RETRY = "mesh.retry" => retry: Retry {
         since: 4,
-        parse: requests::retried_paths
+        parse: requests::retry
             => "`true`, `false`, or up to 64 comma-separated paths such as `/search,/shop.Prices,/shop.Cart/Get`",
-        default: Vec::new() => "`false`",
-        if_invalid: Vec::new() => "`false`",
+        default: Retry::Idempotent => "Only idempotent requests that got no response",
+        if_invalid: Retry::Never => "`false`",
     }
 
     /// Limits the time from the end of a request to the start of its response, including retries. It requires
@@ -286,7 +286,7 @@ impl ServiceValues {
     pub fn requests(&self) -> RequestOptions {
         RequestOptions {
             ports: self.protocols.clone(),
-            retry: self.retried_paths.clone(),
+            retry: self.retry.clone(),
             timeout: self.request_timeout,
         }
     }

@@ -10,6 +10,7 @@ use crate::draft::{Draft, with_state};
 use crate::id::{NetworkId, TaskId};
 use crate::object::{GATEWAY_NETWORK, Task, TaskState};
 use crate::store::{Change, Delta, Store};
+use crate::time::Timestamp;
 
 /// The queue of tasks that still need IP addresses.
 #[derive(Debug, Default)]
@@ -19,19 +20,20 @@ pub(crate) struct Allocator {
     blocked: BTreeSet<TaskId>,
     /// Whether the gateway network may have to be created or changed.
     pub(crate) recheck_gateways: bool,
+    leaving_gateways: gateway_network::Leaving,
 }
 
 impl Allocator {
     pub(crate) fn new(store: &Store) -> Self {
         let queued = store.tasks().filter(|task| needs_addresses(store, task)).map(|task| task.id).collect();
         let recheck_gateways = store.has_gateway() || store.gateway_network().is_some();
-        Self { queued, blocked: BTreeSet::new(), recheck_gateways }
+        Self { queued, recheck_gateways, ..Self::default() }
     }
 
     /// Updates the sets of queued and blocked tasks after a change to the store. The change does not have to be
     /// committed yet.
     pub(crate) fn observe(&mut self, store: &Store, change: &Change) {
-        self.recheck_gateways |= gateway_network::is_affected(store, change);
+        self.recheck_gateways |= gateway_network::is_affected(store, change, &self.leaving_gateways);
         match change {
             Change::Task(Delta { old, new }) => {
                 if let Some(task) = new.as_ref().filter(|task| needs_addresses(store, task)) {
@@ -78,6 +80,10 @@ impl Allocator {
         !self.queued.is_empty() || self.recheck_gateways
     }
 
+    pub(crate) fn wake_at(&self) -> Option<Timestamp> {
+        self.leaving_gateways.values().min().copied()
+    }
+
     /// Queues `task` for address allocation again. Call this if the leader's change to the task failed to commit.
     pub(crate) fn requeue(&mut self, task: TaskId) {
         self.queued.insert(task);
@@ -86,8 +92,8 @@ impl Allocator {
     /// Allocates addresses for queued tasks and writes the tasks to `draft`, the leader's batch of uncommitted changes.
     /// Stops when the queue is empty or the batch is full.
     pub(crate) fn plan(&mut self, draft: &mut Draft<'_>) {
-        if std::mem::take(&mut self.recheck_gateways) {
-            gateway_network::plan(draft);
+        if std::mem::take(&mut self.recheck_gateways) || self.wake_at().is_some_and(|at| at <= draft.now()) {
+            gateway_network::plan(draft, &mut self.leaving_gateways);
         }
         let mut full: BTreeSet<NetworkId> = BTreeSet::new();
         while let Some(id) = self.queued.first().copied().filter(|_| !draft.is_full()) {

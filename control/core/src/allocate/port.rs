@@ -168,6 +168,7 @@ fn reserved(store: &Store, port: Port, protocol: Protocol) -> Option<&'static st
             let overlay = store.cluster().is_some_and(|cluster| cluster.spec.data_path_port == number);
             overlay.then_some("overlay network traffic")
         }
+        (number, Protocol::Tcp) if store.readiness_port() == Some(number) => Some("the readiness URL"),
         _ => None,
     }
 }

@@ -32,6 +32,9 @@ pub struct ClusterSettings {
     /// The stage of cluster-wide encryption that the node must apply.
     #[cbor(n(5), skip_if = "mesh_encoding::is_default")]
     pub encryption: Stage,
+    /// The value of [`crate::label::READINESS_PORT`].
+    #[n(6)]
+    pub readiness_port: Option<u16>,
 }
 
 impl Default for ClusterSettings {
@@ -44,6 +47,7 @@ impl Default for ClusterSettings {
             block_metadata: false,
             task_history_limit: cluster.task_history_limit,
             encryption: Stage::Off,
+            readiness_port: None,
         }
     }
 }

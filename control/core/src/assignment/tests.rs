@@ -129,6 +129,7 @@ fn sample(bits: u8) -> AssignmentSet {
                 chain: bits.to_string(),
                 key: crate::secret::SecretString::new("key"),
                 digest: [bits; 32],
+                validity: mesh_route::Validity::default(),
             },
         ),
         challenges: imbl::OrdMap::unit(bits.to_string(), "response".to_owned()),

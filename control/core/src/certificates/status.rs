@@ -99,10 +99,12 @@ pub fn status(store: &Store, host: &Host, now: Timestamp) -> Option<Status> {
         status.problem = Some(Problem { message, remedy: "remove routes, or replace them with a wildcard" });
         status.state = State::Failing;
     }
-    let table = store.certificate_table();
-    if let Some(wildcard) = table.external_wildcard(host).filter(|_| !table.served.contains_key(host)) {
-        let served = self::status(store, &wildcard.host, now)?;
-        let (issuer, not_after) = (format!("{} via {}", served.issuer, wildcard.host), served.not_after);
+    let validity = |host: &Host| store.certificate_table().served.get(host).map(|it| it.validity);
+    if let Some(wildcard) = host.wildcard()
+        && validity(&wildcard).is_some_and(|it| it.replaces(validity(host), now.0))
+    {
+        let served = self::status(store, &wildcard, now)?;
+        let (issuer, not_after) = (format!("{} via {wildcard}", served.issuer), served.not_after);
         // A host that awaits a certificate of its own keeps the state of that attempt.
         return Some(Status {
             issuer,

@@ -199,7 +199,7 @@ fn renewal_window_is_followed_within_lifetime() {
 }
 
 #[test]
-fn internal_certificate_does_not_hide_public_wildcard() {
+fn public_wildcard_replaces_internal_certificate_until_it_expires() {
     let public = || Issuer::Acme(LETS_ENCRYPT.to_owned());
     let (mut site, service) = Site::new("*.shop.com", public());
     let routes = [("mesh.https".to_owned(), "*.shop.com:80,a.shop.com:80".to_owned())];
@@ -210,7 +210,10 @@ fn internal_certificate_does_not_hide_public_wildcard() {
         Certificate::new(host.clone(), Issued { issuer: Issuer::Internal, ..issued }).into(),
     ));
     let expect_own = |site: &mut Site, expected: bool| {
-        assert_eq!(site.assignments()[1].certificates.contains_key(&host), expected);
+        let sent = site.assignments()[1].certificates.clone();
+        let wildcard =
+            sent.get("*.shop.com").filter(|it| it.validity.replaces(Some(sent[&host].validity), START.0));
+        assert_eq!(wildcard.is_none(), expected);
         let copy = Store::from_snapshot(&site.cluster.store.to_snapshot()).unwrap();
         assert_ne!(status(&copy, &host, START).unwrap().issuer.ends_with("via *.shop.com"), expected);
     };
@@ -219,7 +222,12 @@ fn internal_certificate_does_not_hide_public_wildcard() {
     expect_own(&mut site, true);
     site.edit(|it| it.unused_since = None);
     expect_own(&mut site, false);
+    site.edit(|it| it.issued.not_after = START);
+    expect_own(&mut site, true);
+    site.edit(|it| it.issued.not_after = START + DAY);
     site.host = host.clone();
     site.edit(|it| it.issued.issuer = public());
     expect_own(&mut site, true);
+    site.edit(|it| it.issued.not_after = START);
+    expect_own(&mut site, false);
 }

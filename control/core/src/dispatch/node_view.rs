@@ -20,6 +20,7 @@ use crate::object::{
 };
 use crate::policy;
 use crate::port::Protocol;
+use crate::spec::Availability;
 use crate::store::Store;
 use crate::template::{Context, TaskValues};
 
@@ -177,6 +178,7 @@ pub(super) fn settings(cluster: &Cluster) -> ClusterSettings {
         block_metadata: cluster.spec.labels.parsed().block_metadata,
         task_history_limit: cluster.spec.task_history_limit,
         encryption: cluster.encryption,
+        readiness_port: cluster.spec.labels.parsed().gateway.readiness_port,
     }
 }
 
@@ -203,6 +205,7 @@ pub(super) fn peer(store: &Store, node: &Node) -> Option<PeerView> {
         zone: node.spec.labels.parsed().zone.clone(),
         candidates: if store.encryption() == Stage::Off { Vec::new() } else { candidates(node) },
         is_away: store.encryption() != Stage::Off && is_down_or_left(node),
+        is_drained: node.spec.availability == Availability::Drain,
     })
 }
 

@@ -1,6 +1,6 @@
 //! The certificates of HTTPS routes, and the progress of their ACME orders (RFC 8555).
 
-use mesh_route::Host;
+use mesh_route::{Host, Validity};
 use minicbor::{Decode, Encode};
 use sha2::{Digest, Sha256};
 
@@ -181,12 +181,15 @@ pub struct CertificateView {
     /// SHA-256 of `chain`, which represents the certificate in the digest of the assignments.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub digest: [u8; 32],
+    #[n(3)]
+    pub validity: Validity,
 }
 
 impl Issued {
     pub(crate) fn view(&self) -> CertificateView {
         let digest = Sha256::digest(&self.chain).into();
-        CertificateView { chain: self.chain.clone(), key: self.key.clone(), digest }
+        let validity = Validity { not_after: self.not_after.0, is_internal: self.issuer == Issuer::Internal };
+        CertificateView { chain: self.chain.clone(), key: self.key.clone(), digest, validity }
     }
 
     /// Returns the size in bytes. The minimum reserves space for a public CA's chain, which replaces the internal one.

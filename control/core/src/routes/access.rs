@@ -1,7 +1,5 @@
 //! Keeps the [`ACCESS_OPTIONS`] of routes in updates and rollbacks, so that only an explicit request opens a route.
 
-use std::collections::BTreeSet;
-
 use mesh_route::{Route, Scheme};
 
 use super::{covering, invalid, restriction};
@@ -35,8 +33,8 @@ fn copy(from: &ServiceSpec, to: &mut ServiceSpec, key: &str, value: &str) {
     }
 }
 
-/// Returns the wider route of `new` that takes the requests of `route` over, if `new` removes `route` and the wider
-/// route does not get `option` from the same label or with the same value. `moved` is `route` with its host in `new`.
+/// Returns a route of `new` that takes requests of `route` over, if `new` removes `route` and the other route does not
+/// get `option` from the same label or with the same value. `moved` is `route` with its host in `new`.
 fn uncovered_by<'a>(
     current: &ServiceSpec,
     new: &'a ServiceSpec,
@@ -44,18 +42,47 @@ fn uncovered_by<'a>(
     [route, moved]: [&Route; 2],
 ) -> Option<&'a Route> {
     let (key, value) = restriction(current, option, route).filter(|_| new.route_like(moved).is_none())?;
-    let wider = covering(&new.routing().routes, &moved.host, &moved.path)?;
-    restriction(new, option, wider).is_none_or(|it| it.0 != key && it.1 != value).then_some(wider)
+    let routes = &new.routing().routes;
+    let hidden = wildcards(routes, moved).map(|it| &it.path);
+    let hidden = hidden.filter(|path| covering(&current.routing().routes, &route.host, path) == Some(route));
+    let mut successors =
+        [&moved.path].into_iter().chain(hidden).filter_map(|path| covering(routes, &moved.host, path));
+    successors.find(|other| restriction(new, option, other).is_none_or(|it| it.0 != key && it.1 != value))
 }
 
-/// Returns the other routes of `spec` that would receive requests of `route` if it did not exist.
+/// Returns those of `routes` whose wildcard covers the exact host of `route`.
+fn wildcards<'a>(routes: &'a [Route], route: &Route) -> impl Iterator<Item = &'a Route> + use<'a> {
+    let wildcard = route.host.wildcard().filter(|it| *it != route.host);
+    routes.iter().filter(move |it| Some(&it.host) == wildcard.as_ref())
+}
+
+/// Returns the routes of `spec` around `route`, innermost first: a wildcard route with a closer path, and the route that
+/// would receive the requests of `route` if it did not exist.
 fn enclosing<'a>(spec: &'a ServiceSpec, route: &'a Route) -> impl Iterator<Item = &'a Route> {
-    let others =
-        move || spec.routing().routes.iter().filter(move |it| it.host != route.host || it.path != route.path);
-    let covered = others().map(|it| &it.host).filter(|it| it.wildcard().as_ref() == Some(&route.host));
-    let hosts: BTreeSet<_> = covered.chain([&route.host]).collect();
-    let found = hosts.into_iter().filter_map(move |host| covering(others(), host, &route.path));
-    found.filter(|it| it.path != route.path || it.host.is_wildcard())
+    let routes = &spec.routing().routes;
+    let others = routes.iter().filter(|it| it.host != route.host || it.path != route.path);
+    let outer = covering(others, &route.host, &route.path);
+    let depth = |route: Option<&Route>| route.map(|it| it.path.as_str().len());
+    let wildcard = covering(wildcards(routes, route), &route.host, &route.path);
+    wildcard.filter(|_| depth(wildcard) > depth(outer)).into_iter().chain(outer)
+}
+
+/// Finds a restricted wildcard route whose path a wider exact route serves without the restriction. Returns the wildcard
+/// route, and the exact route narrowed to that path.
+fn shadowed(spec: &ServiceSpec) -> Option<(&Route, Route)> {
+    restrictions(spec).next()?;
+    let routes = &spec.routing().routes;
+    let value = |option, route| restriction(spec, option, route).map(|(_, value)| value);
+    routes.iter().filter(|it| it.options.redirect.is_none()).find_map(|exact| {
+        let wildcard = wildcards(routes, exact).find(|it| {
+            it.path != exact.path
+                && covering(routes, &exact.host, &it.path) == Some(exact)
+                && ACCESS_OPTIONS
+                    .iter()
+                    .any(|option| value(option, it).is_some_and(|own| Some(own) != value(option, exact)))
+        })?;
+        Some((wildcard, Route { path: wildcard.path.clone(), ..exact.clone() }))
+    })
 }
 
 /// Finds a restriction of `owner` around `route` that `spec` neither shares nor explicitly replaces for that route.
@@ -79,6 +106,14 @@ fn own_gap(spec: &ServiceSpec) -> Option<(String, String, String)> {
 
 /// Fails if a route would silently open a part of another route of `spec`.
 pub(super) fn check_nested(spec: &ServiceSpec) -> Result<(), Refusal> {
+    if let Some((wildcard, missing)) = shadowed(spec) {
+        let reason = format!(
+            "the routes of {} win over the restricted route {wildcard}, and so would open its path; add the route \
+             {missing}:{} and restrict it too",
+            missing.host, wildcard.port
+        );
+        return Err(Refusal::invalid("route", reason));
+    }
     let Some((key, value, outer)) = own_gap(spec) else { return Ok(()) };
     let reason = format!(
         "the route lies inside the restricted route {outer}; set this label to {value:?}, or to {OFF:?} to open it"
@@ -157,18 +192,33 @@ pub(crate) fn keep_in_rollback(current: &ServiceSpec, restored: &mut ServiceSpec
             .iter()
             .find_map(|option| uncovered_by(current, restored, option, [original, &route]));
         let Some(&Route { port, scheme, .. }) = wider else { continue };
-        for (key, other) in [(label::HTTPS, Scheme::Http), (label::HTTP, Scheme::Https)] {
-            if let Some(list) = restored.labels.get(key).filter(|_| scheme != other) {
-                restored.labels.insert(key.to_owned(), format!("{list},{route}:{port}"));
-            }
-        }
+        let route = Route { port, scheme, ..route };
+        add_route(restored, &route);
         restrict(current, &previous, restored, &route);
     }
-    while let Some((key, value, _)) = own_gap(restored) {
-        let value = current.labels.get(&key).filter(|it| *it == OFF).cloned().unwrap_or(value);
-        restored.labels.insert(key, value);
+    loop {
+        if let Some((key, value, _)) = own_gap(restored) {
+            let value = current.labels.get(&key).filter(|it| *it == OFF).cloned().unwrap_or(value);
+            restored.labels.insert(key, value);
+            continue;
+        }
+        let Some((_, missing)) = shadowed(restored) else { break };
+        add_route(restored, &missing);
+        // A label with too many routes disables them all.
+        if restored.route_like(&missing).is_none() {
+            break;
+        }
     }
     keep_certificates(current, restored);
+}
+
+/// Appends `route` to the existing labels of its scheme.
+fn add_route(spec: &mut ServiceSpec, route: &Route) {
+    for (key, other) in [(label::HTTPS, Scheme::Http), (label::HTTP, Scheme::Https)] {
+        if let Some(list) = spec.labels.get(key).filter(|_| route.scheme != other) {
+            spec.labels.insert(key.to_owned(), format!("{list},{route}:{}", route.port));
+        }
+    }
 }
 
 /// Replaces each host's own certificate in `restored` with its current one, because the old key may have leaked.

@@ -73,6 +73,11 @@ impl Store {
         self.cluster().map_or([80, 443], |cluster| cluster.spec.labels.parsed().gateway.ports())
     }
 
+    /// Returns the value of [`crate::label::READINESS_PORT`].
+    pub(crate) fn readiness_port(&self) -> Option<u16> {
+        self.cluster()?.spec.labels.parsed().gateway.readiness_port
+    }
+
     /// Returns whether `node` runs the gateway, and therefore receives private keys. An invalid constraint matches no node.
     pub fn is_gateway_node(&self, node: NodeId) -> bool {
         self.has_gateway() && self.node(node).is_some_and(|node| self.may_run_gateway(node))

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
+use mesh_agent::helpers::proxy_reports;
 use mesh_agent::helpers::request_proxy::bypass_advice;
 use mesh_agent::host::image_gc::FetchedImages;
 use mesh_agent::host::node_description::hostname;
@@ -30,6 +31,7 @@ use mesh_core::engine_info::GatewayStatus;
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::{Health, NodeDescription};
 use mesh_core::store::Store;
+use mesh_dataplane::policy::PolicyCount;
 use mesh_dns::question::{Explanation, Question};
 use mesh_dns::stats::Stats;
 use mesh_manager::convergence::ConvergenceStatus;
@@ -246,6 +248,7 @@ impl ObserveBackend for Daemon {
         report.problems.extend(mesh_process::limits::recent().iter().map(ToString::to_string));
         let gateway = self.inner.config.describer.engine().gateway;
         report.problems.extend(gateway.iter().flat_map(GatewayStatus::findings));
+        report.problems.extend(member.gateway().readiness_problem());
         match proxy {
             Ok(advice) => report.advice.extend(advice.into_iter().chain(bypasses)),
             Err(problem) => report.problems.push(problem),
@@ -277,6 +280,13 @@ impl ObserveBackend for Daemon {
         let names = async { self.dns_server().await.ok()?.stats().await.ok() }.await;
         let dns = names.iter().flat_map(Stats::by_name).map(|(name, count)| (name.to_owned(), count));
         Ok(Counters { dns: dns.collect(), ..view::counters(seen) })
+    }
+
+    async fn policy_counts(&self) -> Result<Vec<PolicyCount>, ApiError> {
+        let mut counts = self.dataplane()?.policy_counts().map_err(|error| dataplane_error(&error))?;
+        let routed = proxy_reports::policy_counts(&self.inner.config.run_dir).await;
+        counts.extend(routed.map_err(|error| DaemonError::part("gateway", &error))?);
+        Ok(counts)
     }
 
     async fn metrics(&self) -> Metrics {

@@ -27,8 +27,7 @@ impl Daemon {
             status: raft.status().borrow().clone(),
             commit_latency: raft.commit_latency(),
         });
-        let policy =
-            self.dataplane().ok().and_then(|dataplane| dataplane.policy_counts().ok()).unwrap_or_default();
+        let policy = self.policy_counts().await.unwrap_or_default();
         let edges = match self.member().ok().and_then(|member| member.traffic.clone()) {
             Some(recorder) => recorder.read(|recording| recording.totals()).await,
             None => Vec::new(),

@@ -10,6 +10,7 @@ mod rendering;
 mod saving;
 mod takeover;
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -266,12 +267,12 @@ impl Agent {
             changed
         });
         let set = &self.set;
+        let has_routes = LazyCell::new(|| set.has_routes());
         for ManagedTask { task, last_policy, last_routing, .. } in self.tasks.values_mut() {
-            if !set.names.services.contains_key(&task.service)
-                && let Some(removed) = services.get(&task.service)
-            {
-                *last_routing = Some(removed.routing.clone());
-            }
+            let previous =
+                services.get(&task.service).map(|it| it.routing.clone()).filter(|it| !it.is_empty());
+            let is_removed = !set.names.services.contains_key(&task.service);
+            *last_routing = previous.or(last_routing.take()).filter(|_| is_removed || !*has_routes);
             if set.tasks.contains_key(&task.id) && set.names.services.contains_key(&task.service) {
                 *last_policy = None;
             } else if let Some(policy) = policies.get(&task.service) {

@@ -15,6 +15,7 @@ pub mod host_network;
 mod kept_addresses;
 pub mod node_network;
 pub mod reachability;
+pub mod readiness;
 pub mod reconciler;
 pub mod recorder;
 pub(crate) mod renderer;
@@ -91,9 +92,11 @@ impl Network {
 /// Stops a gateway and a request proxy that no agent supervises. Returns the name and the error of each that remains.
 pub async fn stop_proxies(run_dir: &Path) -> Vec<(&'static str, mesh_helper::Error)> {
     let mut failures = Vec::new();
-    for (name, control) in
-        [("gateway", gateway::socket(run_dir)), ("request proxy", request_proxy::socket(run_dir))]
-    {
+    for (name, control) in [
+        ("readiness server", gateway::readiness_socket(run_dir)),
+        ("gateway", gateway::socket(run_dir)),
+        ("request proxy", request_proxy::socket(run_dir)),
+    ] {
         failures.extend(mesh_helper::client::stop(&control).await.err().map(|error| (name, error)));
     }
     failures
@@ -173,19 +176,11 @@ impl Network {
 impl NodeNetwork for Network {
     async fn apply(&self, view: &DesiredNetwork) -> Result<BTreeSet<u32>, NetworkError> {
         // The proxies run in namespaces of the dataplane, so they stop before a change and start after it.
-        let gateway = view.gateway.as_ref().filter(|_| view.state.has_gateway());
-        if gateway.is_none() {
-            self.gateway.stop().await;
-        }
+        self.gateway.prepare(view).await;
         let made = self.apply_to_dataplane(view).await;
         let is_applied = !matches!(made, Err(NetworkError { endpoints: None, .. }));
         self.encryption.apply(view.encryption.as_ref(), is_applied).await;
-        let routes = async {
-            if let Some(gateway) = gateway {
-                self.gateway.publish(gateway).await;
-            }
-        };
-        tokio::join!(routes, self.request_proxy.publish(view, is_applied));
+        tokio::join!(self.gateway.publish(view, is_applied), self.request_proxy.publish(view, is_applied));
         if !is_applied {
             return made;
         }
@@ -205,7 +200,10 @@ impl NodeNetwork for Network {
     }
 
     async fn outdated(&self) {
-        self.request_proxy.outdated().await;
+        tokio::select! {
+            () = self.request_proxy.outdated() => {}
+            () = self.gateway.outdated() => {}
+        }
     }
 }
 

@@ -12,8 +12,8 @@ pub struct RequestFlags {
     /// previous one
     #[arg(long, value_name = "PORT/PROTOCOL|off")]
     protocol: Vec<String>,
-    /// Repeat failed requests even if a task may have processed them: all, or those under paths such as
-    /// /search,/shop.Cart/Get. Requires --protocol or a route
+    /// Repeat a failed request once, even if a task may have processed it: all, none, or also those under paths such as
+    /// /search,/shop.Cart/Get. By default, only idempotent requests are repeated. Requires --protocol or a route
     #[arg(long, value_name = "true|false|PATHS")]
     retry: Vec<String>,
     /// Fail a request whose response has not begun after this time (ms|s|m|h). Requires --protocol or a route
@@ -29,7 +29,8 @@ impl RequestFlags {
         {
             match values {
                 [] => {}
-                [only] if only == "off" || only == "false" => drop(spec.labels.remove(key)),
+                // Without its label, a service has the default retries.
+                [only] if key != RETRY && (only == "off" || only == "false") => drop(spec.labels.remove(key)),
                 _ => drop(spec.labels.insert(key.to_owned(), values.join(","))),
             }
         }

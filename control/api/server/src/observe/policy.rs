@@ -43,11 +43,11 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<JsonResponse<PolicyRe
     let (mut totals, mut warnings) = (BTreeMap::<_, u64>::new(), Vec::new());
     let responses = stream::iter(requests).buffered(CONCURRENCY).collect::<Vec<_>>().await;
     for (node, response) in store.nodes().zip(responses) {
-        for PolicyCount { policy, label, verdict, count, .. } in response.unwrap_or_else(|error| {
+        for PolicyCount { service, label, verdict, count } in response.unwrap_or_else(|error| {
             warnings.push(format!("the counts of node {} are missing: {error}", store.hostname(node.id)));
             Vec::new()
         }) {
-            let total = totals.entry((policy, label, verdict)).or_default();
+            let total = totals.entry((service, label, verdict)).or_default();
             *total = total.saturating_add(count);
         }
     }
@@ -56,7 +56,7 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<JsonResponse<PolicyRe
 }
 
 /// Returns one row per rule of `policy`, plus one row per policy label for the traffic that matches none of its rules.
-fn rows(policy: &Policy, totals: &BTreeMap<(u64, Label, Verdict), u64>) -> Vec<PolicyRule> {
+fn rows(policy: &Policy, totals: &BTreeMap<(String, Label, Verdict), u64>) -> Vec<PolicyRule> {
     let mut rows = Vec::new();
     for list in &policy.lists {
         let row = |rule: String, action: &str, verdict| PolicyRule {
@@ -64,7 +64,7 @@ fn rows(policy: &Policy, totals: &BTreeMap<(u64, Label, Verdict), u64>) -> Vec<P
             label: list.label.key().to_owned(),
             rule,
             action: action.to_owned(),
-            count: totals.get(&(policy.id, list.label, verdict)).copied().unwrap_or(0),
+            count: totals.get(&(policy.service.clone(), list.label, verdict)).copied().unwrap_or(0),
         };
         rows.extend(
             list.rules.iter().map(|rule| row(rule.to_string(), "allow", Verdict::Allowed(rule.clone()))),

@@ -83,7 +83,9 @@ fn invalid_routes_are_refused() {
         (".basic-auth@a/admin=one", "no such route"),
         ("https=a/x:1,a/x/y:1 .basic-auth@a/x=one", "inside the restricted route a/x"),
         ("https=*.c:1,a.c:1 .basic-auth@*.c=one", "inside the restricted route *.c"),
-        ("https=a.c:1,*.c/x:1 .basic-auth@a.c=one", "inside the restricted route a.c"),
+        ("https=a.c:1,*.c/x:1 .basic-auth@*.c/x=one", "add the route a.c/x:1"),
+        ("https=a.c:1,*.c/x:1 .basic-auth@*.c/x=one .basic-auth@a.c=two", "add the route a.c/x:1"),
+        ("https=a.c:1,a.c/x:1,*.c/x:1 .basic-auth@*.c/x=one", "inside the restricted route *.c/x"),
         ("https=a:1,a/x:1 .basic-auth=two .basic-auth@a=one", "inside the restricted route a"),
         (".basicauth=one", "not a known"),
         (".clients@a=10.0.0.1/8", "without host bits"),
@@ -134,6 +136,19 @@ fn gateway_ports_conflict_in_every_order() {
 }
 
 #[test]
+fn readiness_port_conflicts_in_every_order() {
+    let mut fixture = Fixture::new();
+    let on = |name, number| publishing(name, &[port(number, PublishMode::Ingress, Protocol::Tcp)]);
+    fixture.service(on("first", 81)).unwrap();
+    assert_refused(fixture.configure_gateway("readiness-port=81"), "published by service first");
+    assert_refused(fixture.configure_gateway("readiness-port=80"), "port of the gateway");
+    fixture.configure_gateway("readiness-port=82").unwrap();
+    assert_refused(fixture.service(on("second", 82)), "the readiness URL");
+    fixture.configure_gateway("readiness-port=none").unwrap();
+    fixture.service(on("second", 82)).unwrap();
+}
+
+#[test]
 fn updates_and_rollbacks_keep_authentication() {
     for (first, second, updated, rolled_back) in [
         ("https=a:1", "https=a:1 .basic-auth=one", "a=one", "a=one"),
@@ -147,6 +162,13 @@ fn updates_and_rollbacks_keep_authentication() {
             "a=one a/x=",
             "a=one a/x=",
         ),
+        (
+            "https=a.c:1,*.c/x:1",
+            "https=*.c/x:1 .basic-auth@*.c/x=one",
+            "*.c/x=one",
+            "*.c/x=one a.c= a.c/x=one",
+        ),
+        ("https=*.c/x:1", "https=*.c/x:1,a.c:1 .basic-auth@a.c=one", "*.c/x= a.c=one", "*.c/x= a.c=one"),
         ("https=a:1 .basic-auth=one", "", "", "a=one"),
         ("https=a:1 .basic-auth@a=one", "https=a:1", "a=one", "a=one"),
         ("https=a:1 .basic-auth=one", "https=a:1 .basic-auth=two", "a=two", "a=two"),
@@ -174,6 +196,8 @@ fn omitted_or_moved_route_is_not_opened() {
     let mut fixture = Fixture::with_passwords();
     let id = fixture.service(routed("web", "https=a:1,a/x:1 .basic-auth@a/x=one")).unwrap();
     assert_refused(fixture.relabel(id, "https=a:1"), "lacks this restriction");
+    let tenants = fixture.service(routed("tenants", "https=a.c:1,*.c/x:1 .basic-auth@a.c=one")).unwrap();
+    assert_refused(fixture.relabel(tenants, "https=*.c/x:1"), "would use the route *.c/x");
     let rename = |text| {
         crate::policy::check_port_takeover(
             &fixture.store,
@@ -229,6 +253,7 @@ fn gateway_cannot_move_to_occupied_port() {
     cluster.run_for(Duration::from_secs(10));
     let mut configure = |text| cluster.update_cluster(|spec| spec.labels.extend(labels(text)));
     assert_refused(configure("gateway.http-port=22"), "uses port 22");
+    assert_refused(configure("readiness-port=22"), "uses port 22");
     configure("gateway.http-port=22 gateway.constraint=node.role==manager").unwrap();
 }
 
@@ -263,7 +288,6 @@ fn exposure_causes_warning_when_it_begins() {
         ("https=c:1,d:1", ".basic-auth@c=one", "route d reaches the same paths"),
         ("https=c:1", "fallback=https:2", "admits everyone"),
         ("https=c:1", ".request-headers=X-Api-Key:hunter2", "can read the value"),
-        ("https=c:1 clients=192.0.2.1", "policy=audit", "does not count"),
     ] {
         let mut fixture = Fixture::with_passwords();
         fixture.service(routed("inner", "https=a.b/x:1")).unwrap();

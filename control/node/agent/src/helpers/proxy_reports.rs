@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mesh_abi::edge::CLIENT_GROUPS;
+use mesh_policy::{Label, PolicyCount};
 use mesh_process::limits::Resource;
 use mesh_proxy::report::{self, Metered, OTHER_METHODS, Reader, Report, Series, Source};
 use mesh_proxy::{gateway, request_proxy};
@@ -98,6 +99,13 @@ impl Proxy for RequestProxy {
             TASK_SHARE.reached(format_args!("task {task}"));
         }
     }
+}
+
+/// Returns the gateway's verdicts of `mesh.clients`, without invalid entries. Fails if a running gateway does not respond.
+pub async fn policy_counts(run_dir: &Path) -> Result<Vec<PolicyCount>, mesh_helper::Error> {
+    let mut counts = gateway::client::policy_counts(&Gateway::socket(run_dir)).await?;
+    counts.retain(|it| it.label == Label::Clients && Party::Service(it.service.clone()).is_valid());
+    Ok(counts)
 }
 
 /// The only reader of the proxies' reports.

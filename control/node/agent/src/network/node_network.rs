@@ -11,6 +11,7 @@ use mesh_dns::table::Table;
 use crate::helpers::encryption::desired::DesiredEncryption;
 use crate::helpers::gateway::desired::DesiredGateway;
 use crate::helpers::request_proxy::desired::Frontends;
+use crate::network::readiness::Readiness;
 
 /// The complete desired network configuration of a node.
 #[derive(Debug, Clone, PartialEq)]
@@ -25,18 +26,20 @@ pub struct DesiredNetwork {
     pub gateway: Option<DesiredGateway>,
     /// The ports that the request proxy serves.
     pub frontends: Frontends,
+    pub readiness: Readiness,
 }
 
 impl DesiredNetwork {
     /// Applies an incremental update to this network configuration. `old` and `new` are partial configurations that
-    /// describe only the changed services, before and after the change. The encryption settings and both proxies are
-    /// always taken from `new`.
+    /// describe only the changed services, before and after the change. The encryption settings, both proxies and
+    /// the readiness are always taken from `new`.
     pub fn replace_part(&mut self, old: &Self, new: Self) {
         self.state.replace_part(&old.state, new.state);
         Arc::make_mut(&mut self.names).apply(old.names.diff(&new.names));
         self.encryption = new.encryption;
         self.gateway = new.gateway;
         self.frontends = new.frontends;
+        self.readiness = new.readiness;
     }
 }
 

@@ -25,6 +25,7 @@ use crate::network::desired_network::desired_state;
 use crate::network::dns_table::dns_table;
 use crate::network::facts::LocalFacts;
 use crate::network::node_network::DesiredNetwork;
+use crate::network::readiness::Readiness;
 
 /// A map from each key to a non-empty set of values.
 type Index<K, V> = BTreeMap<K, BTreeSet<V>>;
@@ -168,6 +169,7 @@ fn network(set: &AssignmentSet, summary: &AssignmentSet, facts: &LocalFacts) -> 
         encryption,
         gateway: None,
         frontends: Frontends::new(),
+        readiness: Readiness::of(summary, facts),
     }
 }
 

@@ -64,7 +64,8 @@ pub(crate) struct ManagedTask {
     /// The network policy that was in effect when the task lost its assignment or its service was removed. It protects
     /// the task until the task has stopped.
     pub last_policy: Option<Policy>,
-    /// The routes of the task's service when the service was removed. The gateways can finish their requests to them.
+    /// The routes of the task's service when the service or the cluster's last route was removed. The gateways can
+    /// finish their requests to them.
     pub last_routing: Option<Arc<Routing>>,
     /// The first generation (version number) of the node's network configuration that includes the latest change to
     /// this task's endpoints. The value is `u64::MAX` until the agent has computed that generation.
@@ -291,7 +292,7 @@ impl ManagedTask {
         }
         let routed = self.task.gateway_endpoint().map(|endpoint| {
             let routing = set.services.get(&self.task.service).map(|service| &service.routing);
-            let ports = routing.or(self.last_routing.as_ref()).into_iter().flat_map(|it| it.ports());
+            let ports = self.last_routing.as_ref().or(routing).into_iter().flat_map(|it| it.ports());
             (endpoint.clone(), Policy::of_routes(self.task.service.bits(), ports))
         });
         Some(LocalTask {

@@ -132,7 +132,6 @@ fn full_metrics() -> Metrics {
             ..ClusterMetrics::new(&cluster.store, |_| 1)
         }),
         policy: vec![mesh_dataplane::policy::PolicyCount {
-            policy: 1,
             service: "web".to_owned(),
             label: mesh_policy::Label::Allow,
             verdict: mesh_dataplane::policy::Verdict::Denied,

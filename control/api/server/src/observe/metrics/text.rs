@@ -116,7 +116,7 @@ fn by_state(
 
 fn write_policy(to: &mut Families<'_>, counts: &[PolicyCount]) -> fmt::Result {
     let mut totals = BTreeMap::<_, u64>::new();
-    for PolicyCount { service, label, verdict, count, .. } in counts {
+    for PolicyCount { service, label, verdict, count } in counts {
         let action = match verdict {
             Verdict::Denied => "deny",
             Verdict::Audited => "audit",
@@ -127,7 +127,8 @@ fn write_policy(to: &mut Families<'_>, counts: &[PolicyCount]) -> fmt::Result {
             .or_default();
         *total = total.saturating_add(*count);
     }
-    let help = "Number of packets and DNS queries that matched no rule of a service's network policy.";
+    let help =
+        "Number of packets, DNS queries and requests that matched no rule of a service's network policy.";
     to.family(
         "mesh_policy_violations",
         help,

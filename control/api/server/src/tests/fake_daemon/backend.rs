@@ -262,6 +262,10 @@ impl ObserveBackend for FakeDaemon {
         Ok(Counters { healed: 1, ..Counters::default() })
     }
 
+    async fn policy_counts(&self) -> Result<Vec<mesh_policy::PolicyCount>, ApiError> {
+        self.dataplane().map(|_| Vec::new())
+    }
+
     async fn metrics(&self) -> Metrics {
         let is_manager = self.membership == Membership::Manager;
         Metrics { node: NodeMetrics { is_manager, ..NodeMetrics::default() }, ..Metrics::default() }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use mesh_core::assignment::{AssignmentSet, ServiceView};
+use mesh_core::assignment::{AssignmentSet, GatewayView, ServiceView};
 use mesh_core::id::{SecretId, ServiceId};
 use mesh_core::object::{CertificateView, EndpointId, GATEWAY_NETWORK};
 use mesh_policy::Label;
@@ -25,6 +25,8 @@ pub struct DesiredGateway {
     pub table: Table,
     /// Whether the assignments come from the saved state, so that the table lacks its certificates and secrets.
     pub is_restored: bool,
+    /// Whether the node is no longer a gateway node. The table then lacks its certificates and secrets too.
+    pub is_leaving: bool,
 }
 
 /// The previous table, and the inputs that [`crate::network::renderer`] does not compare.
@@ -34,6 +36,8 @@ pub(crate) struct GatewayRenderer {
     pub desired: Option<DesiredGateway>,
     /// See [`DesiredGateway::is_restored`].
     pub is_restored: bool,
+    /// The last settings, which a leaving gateway keeps.
+    view: Option<GatewayView>,
     /// The key of each service in the table.
     names: BTreeMap<ServiceId, String>,
     certificates: OrdMap<Host, CertificateView>,
@@ -53,7 +57,12 @@ impl GatewayRenderer {
         changed: Option<&BTreeSet<ServiceId>>,
         endpoints: &BTreeMap<ServiceId, BTreeSet<EndpointId>>,
     ) {
-        let Some(view) = &set.gateway else {
+        let may_linger = |_: &GatewayView| {
+            let network = set.networks.get(&GATEWAY_NETWORK);
+            network.is_some_and(|it| it.gateways.contains_key(&facts.node.id)) && set.has_routes()
+        };
+        self.view = set.gateway.clone().or_else(|| self.view.take().filter(may_linger));
+        let Some(view) = &self.view else {
             *self = Self { is_restored: self.is_restored, ..Self::default() };
             return;
         };
@@ -80,7 +89,8 @@ impl GatewayRenderer {
             match change {
                 DiffItem::Add(host, view) | DiffItem::Update { new: (host, view), .. } => {
                     let key = Secret(view.key.expose().to_owned());
-                    table.certificates.insert(host.clone(), Certificate { chain: view.chain.clone(), key })
+                    let certificate = Certificate { chain: view.chain.clone(), key, validity: view.validity };
+                    table.certificates.insert(host.clone(), certificate)
                 }
                 DiffItem::Remove(host, _) => table.certificates.remove(host),
             };
@@ -93,11 +103,13 @@ impl GatewayRenderer {
             proxy_protocol: view.proxy_protocol,
             nodes: if view.trusted_proxies.is_empty() { Vec::new() } else { node_addresses(set) },
             challenges: set.challenges.clone().into_iter().collect(),
+            unready: None,
         };
         self.desired = Some(DesiredGateway {
             ports: [view.http_port, view.https_port],
             table,
             is_restored: self.is_restored,
+            is_leaving: set.gateway.is_none(),
         });
     }
 }
