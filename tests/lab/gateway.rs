@@ -184,6 +184,12 @@ fn https_route_survives_update_and_restart_on_every_node() {
         counts.eq([(format!("{HOST}/"), Some(done as u64 + 1))]).then_some(())
     });
 
+    lab.must("service update --allow-client-add 198.51.100.1 --policy audit web");
+    for node in 1..=3 {
+        curl(&lab, node, URL, &[]).ok();
+    }
+    assert_eq!(lab.must("policy ls --filter action=audit --format {{.Count}}").trim(), "3");
+
     // n2 restarts without a manager, so only its gateway has the key.
     let restart = || {
         for fault in [["kill", "n1"], ["kill", "n2"], ["start", "n2"]] {

@@ -22,6 +22,10 @@ use crate::unauthenticated::memory;
 /// The HTTP/2 connection preface, with empty settings.
 const PREFACE: &str = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
+fn run_on_node(lab: &Lab, script: &str) -> CmdOutput {
+    lab.lab(&["exec", "n1", "--", "sh", "-c", script])
+}
+
 fn run_on_client(lab: &Lab, script: &str) -> CmdOutput {
     lab.client(|| Command::new("bash").args(["-c", script]).output()).unwrap().into()
 }
@@ -107,6 +111,13 @@ fn wait_reported(lab: &Lab) {
     lab.wait("doctor to name the client", || {
         lab.ctl(&["doctor"]).stderr.contains("192.0.2.200").then_some(())
     });
+}
+
+/// Creates a route for the host `slow`. The gateway reads no body while it waits for the authentication service.
+fn create_unread_route(lab: &Lab) {
+    let options = "-e WHOAMI_DELAY=1m --label mesh.route.forward-auth=http://slow:80/";
+    lab.must(&format!("service create -q --name slow -p slow:80/http {options} mesh/whoami:1"));
+    lab.wait_converged();
 }
 
 fn open(start: &str) -> TcpStream {
@@ -195,10 +206,7 @@ fn slow_upload_finishes_in_constant_memory() {
 #[ignore = "takes a minute"]
 fn small_frames_cannot_pin_unbounded_memory() {
     withstand("gwpin", 700, |lab, _| {
-        // The gateway reads no body while it waits for the authentication service.
-        let options = "-e WHOAMI_DELAY=1m --label mesh.route.forward-auth=http://slow:80/";
-        lab.must(&format!("service create -q --name slow -p slow:80/http {options} mesh/whoami:1"));
-        lab.wait_converged();
+        create_unread_route(lab);
         let pinning = [frame([0, 0], 1, b"x"), frame([0x77, 0], 0, &[0; 16_000])].concat().repeat(3000);
         let request = [frame([1, 4], 1, b"\x83\x86\x84\x01\x04slow"), pinning].concat();
         let attack = |_| {
@@ -207,5 +215,65 @@ fn small_frames_cannot_pin_unbounded_memory() {
         };
         let _held: Vec<_> = lab.client(|| (0..40).map(attack).collect());
         wait_reported(lab);
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn full_windows_hold_bounded_memory() {
+    withstand("gwwindow", 700, |lab, _| {
+        create_unread_route(lab);
+        let upload = |id| {
+            [frame([1, 4], id, b"\x83\x86\x84\x01\x04slow"), frame([0, 0], id, &[0; 16_000]).repeat(32)]
+                .concat()
+        };
+        let uploads = (1..256).step_by(2).map(upload).collect::<Vec<_>>().concat();
+        let attack = |_| {
+            let mut stream = open(PREFACE);
+            // The windows apply once the gateway's settings are acknowledged.
+            let settled =
+                stream.read_exact(&mut [0; 9]).and_then(|()| stream.write_all(&frame([4, 1], 0, &[])));
+            (settled.and_then(|()| stream.write_all(&uploads)), stream)
+        };
+        let _held: Vec<_> = lab.client(|| (0..20).map(attack).collect());
+        wait_reported(lab);
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn stalled_download_holds_little_socket_memory() {
+    withstand("gwstall", 64, |lab, _| {
+        let mut stream =
+            lab.client(|| open(&format!("GET /bytes?n=100000000 HTTP/1.1\r\nHost: {HOST}\r\n\r\n")));
+        // A fast start makes the kernel enlarge the buffers.
+        stream.read_exact(&mut vec![0; 30 << 20]).unwrap();
+        let sum = "{ ss -Htn 'sport = :80'; nsenter --net=/run/mesh/netns/mesh-gateway ss -Htn; } |
+                   awk '{ sum += $2 + $3 } END { print sum }'";
+        let mut previous = 0;
+        let queued = lab.wait("the buffers to fill", || {
+            let bytes: u32 = run_on_node(lab, sum).ok().trim().parse().unwrap();
+            (std::mem::replace(&mut previous, bytes) == bytes && bytes > 100_000).then_some(bytes)
+        });
+        assert!(queued < 800_000, "{queued}");
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn bad_gateway_is_logged_with_cause_and_rate_limit() {
+    withstand("gwcause", 64, |lab, _| {
+        lab.must("service create -q --name deaf --retry false -p deaf:81/http mesh/whoami:1");
+        lab.wait_converged();
+        assert!(lab.must("service inspect deaf").contains(r#""mesh.retry": "false""#));
+        run_on_client(lab, "curl -s --noproxy '*' -H Host:deaf '192.0.2.11/cart?secret=[1-1000]'").ok();
+        let log = lab.wait("the cause in the log", || {
+            Some(run_on_node(lab, "cat /run/mesh/gateway.log").stdout)
+                .filter(|it| it.contains("Connection refused"))
+        });
+        assert!(
+            (1..500).contains(&log.matches("bad gateway: task=deaf.1").count()) && !log.contains("secret"),
+            "{log}"
+        );
     });
 }

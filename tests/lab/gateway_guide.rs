@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use crate::gateway::{HOST, URL, curl, wait_served};
 use crate::harness::Lab;
-use crate::routes::{GUIDE, block_after};
+use crate::routes::{GUIDE, block_after, block_in};
 
 const FLOATING: &str = "192.0.2.100";
 
@@ -15,7 +15,8 @@ fn floating_address_survives_node_and_gateway_failures() {
     lab.must(&format!("service create --name shop --mode global -p {HOST}:80/https mesh/whoami:1"));
     wait_served(&lab, 1..=3, URL);
     let config = dir.path().join("keepalived.conf");
-    std::fs::write(&config, block_after("`/etc/keepalived/keepalived.conf`")).unwrap();
+    std::fs::write(&config, block_in(crate::gateway_balancer::GUIDE, "`/etc/keepalived/keepalived.conf`"))
+        .unwrap();
     // keepalived stays in the node's cgroup, so it ends with the node.
     let start = |node: &str| {
         let files = format!("-f $PWD/keepalived.conf -p $PWD/{node}.pid -r $PWD/{node}.vrrp");
@@ -38,6 +39,10 @@ fn floating_address_survives_node_and_gateway_failures() {
     lab.fault(&["crash", "n3"]);
     wait_for_owner("n2");
     start("n1");
+    lab.must("node update --availability drain n2");
+    wait_for_owner("n1");
+    lab.must("node update --availability active n2");
+    wait_for_owner("n2");
     lab.must("swarm update --gateway-constraint node.role==manager");
     wait_for_owner("n1");
 }

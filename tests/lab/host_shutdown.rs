@@ -46,7 +46,7 @@ fn assert_stopped_gracefully(lab: &Lab, task: &str) {
 }
 
 /// Waits until no daemon, helper process or task is left in the node's cgroup.
-fn wait_until_empty(lab: &Lab, node: u8) {
+pub fn wait_until_empty(lab: &Lab, node: u8) {
     let roots = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
     let files = roots.map(|root| Path::new(root).join(lab.cgroup()).join(format!("n{node}/cgroup.events")));
     lab.wait_up_to(3 * crate::harness::TIMEOUT, "every process on the node to exit", || {
@@ -59,7 +59,7 @@ fn wait_until_empty(lab: &Lab, node: u8) {
     });
 }
 
-fn reboot(lab: &Lab, node: &str) {
+pub fn reboot(lab: &Lab, node: &str) {
     lab.fault(&["crash", node]);
     lab.fault(&["start", node]);
 }

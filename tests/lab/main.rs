@@ -41,6 +41,7 @@ mod failover;
 mod firewall;
 mod flow_budgets;
 mod gateway;
+mod gateway_balancer;
 mod gateway_certificates;
 mod gateway_clients;
 mod gateway_guide;

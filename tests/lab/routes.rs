@@ -7,7 +7,12 @@ pub const GUIDE: &str = "docs/guides/https.md";
 
 /// Returns the first code block of the guide after `text`.
 pub fn block_after(text: &str) -> String {
-    let page = std::fs::read_to_string(format!("{}/{GUIDE}", crate::docs::REPOSITORY)).unwrap();
+    block_in(GUIDE, text)
+}
+
+/// Returns the first code block of `page` after `text`.
+pub fn block_in(page: &str, text: &str) -> String {
+    let page = std::fs::read_to_string(format!("{}/{page}", crate::docs::REPOSITORY)).unwrap();
     let block = page.split_once(text).unwrap().1.split("```").nth(1).unwrap();
     block.split_once('\n').unwrap().1.to_owned()
 }
