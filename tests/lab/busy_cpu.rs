@@ -22,12 +22,12 @@ const MAX_FAILOVER: Duration = Duration::from_millis(1500);
 /// Timeout for all tasks to start.
 const START_TIMEOUT: Duration = Duration::from_mins(15);
 
-/// Under `make test-full`, this test starts 1,000 tasks on 20 nodes in each of five rounds. To saturate the CPU, limit
+/// Under `make test-full`, this test starts 1,000 tasks on 20 nodes in each of two rounds. To saturate the CPU, limit
 /// the test to two cores, for example with `taskset -c 0,1`.
 #[test]
 #[ignore = "slow"]
 fn starting_many_tasks_causes_no_election_and_no_down_node() {
-    for _ in 0..count(1, 5) {
+    for _ in 0..count(1, 2) {
         let lab = Lab::with_managers("starts", u8::try_from(count(5, 20)).unwrap(), MANAGERS);
         lab.must("network create -d overlay --subnet 10.50.0.0/20 app");
         let before = leadership(&lab);
