@@ -99,7 +99,7 @@ fn operator_can_find_and_fix_denials() {
     let rules = lab.must("policy ls --filter label=mesh.allow --format {{.Rule}}={{.Action}}={{.Count}}");
     assert!(rules.starts_with("/shop_app:80=allow=1\n(other)=deny=") && !rules.ends_with("=0\n"), "{rules}");
     let scraped = lab.client(|| get(on(2, metrics::PORT), "/metrics")).unwrap();
-    let series = r#"mesh_policy_violations_total{service="shop_db",label="mesh.allow",action="deny"}"#;
+    let series = r#"mesh_policy_violations_total{service="shop_db",label="mesh.allow",action="deny",enforcer="dataplane"}"#;
     assert!(metrics::value(&scraped, series) >= Some(1.0), "{scraped}");
 
     // An external client that `mesh.clients` does not list must not reach the published port.

@@ -19,5 +19,8 @@ pub(crate) use address::{address_count, next_address};
 pub(crate) use allocator::Allocator;
 use port::published_ports;
 pub(crate) use service_endpoint::service_endpoint;
-pub(crate) use subnet::{choose_gateway_subnet, choose_subnet, next_vni, overlap, specific_routes};
+pub(crate) use subnet::{
+    check_excludes_node_addresses, check_gateway_overlaps, choose_gateway_subnet, choose_subnet, next_vni,
+    overlap, present_nodes, specific_routes,
+};
 use task_endpoints::{AddressError, task_endpoints, task_networks};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mesh_route::{DRAIN_LIMIT, READINESS_NOTICE};
 
-use super::next_vni;
+use super::{check_gateway_overlaps, next_vni, present_nodes};
 use crate::draft::Draft;
 use crate::id::NodeId;
 use crate::object::{GATEWAY_NETWORK, Meta, Network, Node};
@@ -58,7 +58,7 @@ fn is_draining(store: &Store, node: &Node) -> bool {
         && !store.is_gateway_node(node.id)
 }
 
-/// Returns the network, or the network that the leader would create. Fails without a subnet or a free VNI.
+/// Returns the network, or the network that the leader would create. Fails without a usable subnet or a free VNI.
 pub(super) fn existing_or_new(store: &Store) -> Result<Network, Refusal> {
     if let Some(network) = store.gateway_network() {
         return Ok(Network::clone(network));
@@ -68,6 +68,10 @@ pub(super) fn existing_or_new(store: &Store) -> Result<Network, Refusal> {
     let subnet = subnet.ok_or_else(|| {
         invalid("the gateway has no subnet; run `meshctl swarm update --gateway-subnet CIDR`".to_owned())
     })?;
+    // The first route fixes the subnet, and nodes or networks may have been added since it was reserved.
+    if !store.has_gateway() {
+        check_gateway_overlaps(store, present_nodes(store), subnet)?;
+    }
     let spec = NetworkSpec {
         name: "mesh-gateway".parse().map_err(|error| invalid(format!("{error}")))?,
         labels: [].into(),

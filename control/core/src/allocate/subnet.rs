@@ -99,6 +99,41 @@ fn avoiding_nodes(
     }
 }
 
+/// Returns the nodes that are not down and have not left. Only their routes and addresses restrict new subnets.
+pub(crate) fn present_nodes(store: &Store) -> impl Iterator<Item = &Node> {
+    store.nodes().map(AsRef::<Node>::as_ref).filter(|node| !node.status.state.is_down_or_left())
+}
+
+/// Fails if `subnet` contains a node's address, because tasks would then treat that address as part of the overlay.
+pub(crate) fn check_excludes_node_addresses<'a>(
+    mut nodes: impl Iterator<Item = &'a Node>,
+    subnet: IpNet,
+) -> Result<IpNet, Refusal> {
+    let held = |node: &Node| {
+        let addrs = [node.status.addr, node.status.data_path_addr];
+        let addr = addrs.into_iter().find(|addr| subnet.contains(addr))?;
+        Some(Refusal::SubnetOnNode { subnet, addr, hostname: node.description.hostname.clone() })
+    };
+    nodes.find_map(held).map_or(Ok(subnet), Err)
+}
+
+/// Fails if the gateway's `subnet` contains the address of one of `nodes`, or overlaps a network.
+pub(crate) fn check_gateway_overlaps<'a>(
+    store: &Store,
+    nodes: impl Iterator<Item = &'a Node>,
+    subnet: IpNet,
+) -> Result<(), Refusal> {
+    let network = store.subnets().find(|taken| overlap(taken, &subnet));
+    let conflict = match (check_excludes_node_addresses(nodes, subnet), network) {
+        (Err(refusal), _) => refusal.to_string(),
+        (Ok(_), Some(taken)) => format!("{subnet} overlaps the network {taken}"),
+        (Ok(_), None) => return Ok(()),
+    };
+    let reason =
+        format!("{conflict}; choose an unused range with `meshctl swarm update --gateway-subnet CIDR`");
+    Err(Refusal::invalid("gateway subnet", reason))
+}
+
 /// Returns the node's routes, excluding default routes and others with a prefix shorter than /8.
 pub(crate) fn specific_routes(node: &NodeDescription) -> impl Iterator<Item = &IpNet> {
     node.routes.iter().filter(|route| route.prefix_len() >= ROUTE_PREFIX_LEN_MIN)

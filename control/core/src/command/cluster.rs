@@ -2,7 +2,7 @@
 
 use super::node::{JoinNode, new_node};
 use super::{find, network, tunnel, validate};
-use crate::allocate::choose_gateway_subnet;
+use crate::allocate::{choose_gateway_subnet, present_nodes};
 use crate::encryption::{Reason, Stage};
 use crate::id::{ClusterId, Entropy};
 use crate::label::{
@@ -139,7 +139,7 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
         if let Some(subnet) = spec.labels.parsed().gateway.subnet
             && cluster.spec.labels.parsed().gateway.subnet != Some(subnet)
         {
-            network::check_gateway_subnet(store, network::present_nodes(store), subnet)?;
+            network::check_gateway_subnet(store, present_nodes(store), subnet)?;
         }
         if store.wants_encryption()
             && !spec.labels.parsed().encryption

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use ipnet::IpNet;
 
 use super::{find, validate};
-use crate::allocate;
+use crate::allocate::{self, check_excludes_node_addresses, present_nodes};
 use crate::id::{Entropy, NetworkId};
 use crate::name::Name;
 use crate::object::{Meta, Network, Node, VNI_MIN, Vni};
@@ -79,24 +79,6 @@ pub fn subnet_warning(store: &Store, id: NetworkId) -> Option<String> {
     })
 }
 
-/// Returns the nodes that are not down and have not left. Only their routes and addresses restrict new subnets.
-pub(super) fn present_nodes(store: &Store) -> impl Iterator<Item = &Node> {
-    store.nodes().map(AsRef::<Node>::as_ref).filter(|node| !node.status.state.is_down_or_left())
-}
-
-/// Fails if `subnet` contains a node's address, because tasks would then treat that address as part of the overlay.
-fn check_excludes_node_addresses<'a>(
-    mut nodes: impl Iterator<Item = &'a Node>,
-    subnet: IpNet,
-) -> Result<IpNet, Refusal> {
-    let held = |node: &Node| {
-        let addrs = [node.status.addr, node.status.data_path_addr];
-        let addr = addrs.into_iter().find(|addr| subnet.contains(addr))?;
-        Some(Refusal::SubnetOnNode { subnet, addr, hostname: node.description.hostname.clone() })
-    };
-    nodes.find_map(held).map_or(Ok(subnet), Err)
-}
-
 /// Fails unless `subnet` can become the gateway's subnet. It must be valid for a network and overlap no network, and the
 /// cluster must never have had a route.
 pub(super) fn check_gateway_subnet<'a>(
@@ -104,16 +86,14 @@ pub(super) fn check_gateway_subnet<'a>(
     nodes: impl Iterator<Item = &'a Node>,
     subnet: IpNet,
 ) -> Result<(), Refusal> {
-    let invalid = |reason| Err(Refusal::invalid("gateway subnet", reason));
     if store.gateway_network().is_some() || store.has_gateway() {
-        return invalid("can only be changed before the cluster's first route".to_owned());
+        return Err(Refusal::invalid(
+            "gateway subnet",
+            "can only be changed before the cluster's first route",
+        ));
     }
     check_subnet(&subnet)?;
-    check_excludes_node_addresses(nodes, subnet)?;
-    match store.subnets().find(|taken| allocate::overlap(taken, &subnet)) {
-        Some(taken) => invalid(format!("{subnet} overlaps the network {taken}; choose an unused range")),
-        None => Ok(()),
-    }
+    allocate::check_gateway_overlaps(store, nodes, subnet)
 }
 
 /// Builds the transaction that removes a network. Fails if a service uses the network, or if a task in the network

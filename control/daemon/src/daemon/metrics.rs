@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mesh_agent::helpers::proxy_reports;
 use mesh_api_server::backend::LocalState;
 use mesh_api_server::observe::ObserveBackend;
 use mesh_api_server::observe::metrics::{Metrics, NodeMetrics, RaftMetrics};
@@ -21,13 +22,18 @@ impl Daemon {
     /// API server adds the cluster metrics from the store.
     pub async fn collect_metrics(&self) -> Metrics {
         let dns = async { self.dns_server().await.ok()?.stats().await.ok() };
-        let (dataplane, dns, dns_limited) =
-            tokio::join!(self.dataplane_metrics(), timeout(DNS_STATS_TIMEOUT, dns), self.dns_limited_tasks());
+        let (dataplane, dns, dns_limited, gateway_policy) = tokio::join!(
+            self.dataplane_metrics(),
+            timeout(DNS_STATS_TIMEOUT, dns),
+            self.dns_limited_tasks(),
+            proxy_reports::policy_counts(&self.inner.config.run_dir)
+        );
         let raft = self.manager().ok().map(|raft| RaftMetrics {
             status: raft.status().borrow().clone(),
             commit_latency: raft.commit_latency(),
         });
-        let policy = self.policy_counts().await.unwrap_or_default();
+        let policy =
+            self.dataplane().ok().and_then(|dataplane| dataplane.policy_counts().ok()).unwrap_or_default();
         let edges = match self.member().ok().and_then(|member| member.traffic.clone()) {
             Some(recorder) => recorder.read(|recording| recording.totals()).await,
             None => Vec::new(),
@@ -36,6 +42,7 @@ impl Daemon {
             node: self.node_metrics(),
             dataplane,
             policy,
+            gateway_policy: gateway_policy.unwrap_or_default(),
             edges,
             dns: dns.ok().flatten(),
             reached_limits: [limits::recent(), dns_limited.unwrap_or_default()].concat(),

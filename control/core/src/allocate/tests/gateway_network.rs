@@ -124,6 +124,21 @@ fn gateway_subnet_is_settable_until_first_route() {
 }
 
 #[test]
+fn first_route_is_refused_while_gateway_subnet_overlaps() {
+    let mut cluster = VirtualCluster::new(1, 1);
+    let mut big = network_spec("big");
+    big.subnet = "10.255.0.0/16".parse().ok();
+    let big = cluster.create_network(big).unwrap();
+    let refusal = cluster.create_service(routed("web", 1, &[])).unwrap_err().to_string();
+    assert!(refusal.contains("network 10.255.0.0/16") && refusal.contains("--gateway-subnet"), "{refusal}");
+    cluster
+        .update_cluster(|spec| drop(spec.labels.insert(GATEWAY_SUBNET.into(), "172.29.0.0/21".into())))
+        .unwrap();
+    cluster.create_service(routed("web", 1, &[big])).unwrap();
+    assert_eq!(settled_gateways(&mut cluster), ["172.29.0.2"]);
+}
+
+#[test]
 fn gateway_network_is_hidden_and_overlaps_nothing() {
     let mut init = init_request();
     init.node.description.addresses = vec![[10, 255, 0, 7].into()];

@@ -137,6 +137,7 @@ fn full_metrics() -> Metrics {
             verdict: mesh_dataplane::policy::Verdict::Denied,
             count: 3,
         }],
+        gateway_policy: Vec::new(),
         edges: [(80, [0, 7, 0, 0, 1]), (443, [0; 5])]
             .map(|(port, responses)| {
                 let (caller, target) = (Party::Outside, Party::Service("web".to_owned()));

@@ -51,7 +51,7 @@ impl Collector for Metrics {
         if let Some((counters, usage)) = &self.dataplane {
             write_traffic(to, counters)?;
             write_map_usage(to, usage)?;
-            write_policy(to, &self.policy)?;
+            write_policy(to, &self.policy, &self.gateway_policy)?;
             edges::write(to, &self.edges)?;
         }
         write_dns(to, self.dataplane.as_ref().map(|(counters, _)| counters), self.dns.as_ref())?;
@@ -114,16 +114,22 @@ fn by_state(
     states.map(|state| (state.as_str(), counts.get(&state).copied().unwrap_or_default()))
 }
 
-fn write_policy(to: &mut Families<'_>, counts: &[PolicyCount]) -> fmt::Result {
+fn write_policy(to: &mut Families<'_>, dataplane: &[PolicyCount], gateway: &[PolicyCount]) -> fmt::Result {
     let mut totals = BTreeMap::<_, u64>::new();
-    for PolicyCount { service, label, verdict, count } in counts {
+    let counts = dataplane.iter().map(|it| ("dataplane", it)).chain(gateway.iter().map(|it| ("gateway", it)));
+    for (enforcer, PolicyCount { service, label, verdict, count }) in counts {
         let action = match verdict {
             Verdict::Denied => "deny",
             Verdict::Audited => "audit",
             _ => continue,
         };
         let total = totals
-            .entry([("service", service.as_str()), ("label", label.key()), ("action", action)])
+            .entry([
+                ("service", service.as_str()),
+                ("label", label.key()),
+                ("action", action),
+                ("enforcer", enforcer),
+            ])
             .or_default();
         *total = total.saturating_add(*count);
     }

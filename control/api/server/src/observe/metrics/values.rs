@@ -19,8 +19,10 @@ pub struct Metrics {
     pub node: NodeMetrics,
     /// The dataplane's counters and the usage of its eBPF maps, if the node is in a cluster.
     pub dataplane: Option<(Counters, MapUsage)>,
-    /// The counters of the network policies that the node enforces.
-    pub policy: Vec<mesh_dataplane::policy::PolicyCount>,
+    /// The counters of the network policies that the dataplane enforces.
+    pub policy: Vec<mesh_policy::PolicyCount>,
+    /// The gateway's counters of network policy. They restart independently, so they have their own series.
+    pub gateway_policy: Vec<mesh_policy::PolicyCount>,
     /// The totals of the service map's edges, tasks and methods, each in the order of [`mesh_traffic::History::totals`].
     pub edges: Vec<(mesh_traffic::Edge, mesh_traffic::Counts)>,
     /// The DNS server's counters.
