@@ -13,8 +13,8 @@ use crate::plan::Uplink;
 /// MTU assumed for the underlay network if it cannot be taken from any uplink. This is the Ethernet default.
 const DEFAULT_MTU: u16 = 1500;
 
-/// Maximum number of [`routed_addresses`]. It is a quarter of the map `NODE_ADDRESSES`.
-const ROUTED_ADDRESSES_MAX: usize = 256;
+/// Maximum number of [`routed_addresses`]. Other nodes enforce `mesh.allow` at only 64 addresses of a node.
+const ROUTED_ADDRESSES_MAX: usize = 32;
 
 /// A machine's uplinks: the host interfaces on which published ports are served. [`find`] selects them.
 #[derive(Debug, Clone, PartialEq, Eq)]

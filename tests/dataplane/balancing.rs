@@ -159,7 +159,7 @@ async fn floating_address_on_every_node_serves_published_port() {
 async fn loopback_and_catch_all_routes_are_not_floating_addresses() {
     let world = World::new(1).await;
     let node = &world.nodes[0];
-    for route in ["127.0.0.9", "169.254.1.1", "10.0.0.0/8", "203.0.113.2 table 100", "203.0.113.1"] {
+    for route in ["127.0.0.9", "169.254.1.1", "10.0.0.0/26", "203.0.113.2 table 100", "203.0.113.1"] {
         shell(&node.netns, &format!("ip route add local {route} dev lo")).unwrap();
     }
     let found = uplinks::find(&Netlink::open(&node.netns).unwrap(), &[], node.address.into()).await.unwrap();

@@ -181,9 +181,14 @@ pub(crate) fn keep_in_rollback(current: &ServiceSpec, restored: &mut ServiceSpec
     let removed: Vec<_> = previous.routing().routes.iter().filter(|it| lacks(current, it)).collect();
     let moves = outer_first.into_iter().flat_map(|route| {
         let former = if lacks(&previous, route) { &removed[..] } else { &[] };
+        // A wildcard may serve a host for which the rollback restores a wider route.
+        let served = previous.routing().routes.iter().filter(move |it| {
+            it.host != route.host && covering(&current.routing().routes, &it.host, &route.path) == Some(route)
+        });
         former
             .iter()
             .copied()
+            .chain(served)
             .chain([route])
             .map(move |it| (route, Route { host: it.host.clone(), ..route.clone() }))
     });

@@ -37,11 +37,13 @@ pub fn host(headers: &HeaderMap) -> Option<Authority> {
     headers.get(HOST)?.as_bytes().try_into().ok()
 }
 
-pub fn remove_if(headers: &mut HeaderMap, is_unwanted: impl Fn(&str) -> bool) {
+/// Removes the headers with unwanted names, and returns whether there were any.
+pub fn remove_if(headers: &mut HeaderMap, is_unwanted: impl Fn(&str) -> bool) -> bool {
     let names: Vec<_> = headers.keys().filter(|name| is_unwanted(name.as_str())).cloned().collect();
-    for name in names {
+    for name in &names {
         headers.remove(name);
     }
+    !names.is_empty()
 }
 
 /// Returns whether the message has a transfer coding that hyper does not decode.

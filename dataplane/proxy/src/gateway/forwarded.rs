@@ -79,9 +79,10 @@ impl Origin {
         if self.is_secure { "https" } else { "http" }
     }
 
-    /// Replaces the forwarding headers. A trusted proxy's headers stay, except for the unverified addresses.
-    pub fn describe(self, headers: &mut HeaderMap) {
-        remove_if(headers, |name| {
+    /// Replaces the forwarding headers. A trusted proxy's headers stay, except for the unverified addresses. Returns
+    /// whether the client has sent a header that only a proxy may send.
+    pub fn describe(self, headers: &mut HeaderMap) -> bool {
+        let has_forged = remove_if(headers, |name| {
             let is_forwarding = name.get(..12).is_some_and(|start| is_alias(start, "x-forwarded-"))
                 || PROXY_HEADERS.iter().any(|it| is_alias(name, it));
             let is_trusted =
@@ -99,6 +100,7 @@ impl Origin {
         if let Some(host) = headers.get(HOST).cloned() {
             headers.entry(const { HeaderName::from_static("x-forwarded-host") }).or_insert(host);
         }
+        has_forged
     }
 }
 
@@ -108,8 +110,10 @@ pub fn is_alias(name: &str, other: &str) -> bool {
     name.len() == other.len() && name.bytes().map(fold).eq(other.bytes().map(fold))
 }
 
-/// Replaces each header and its aliases. An empty value only removes the header.
-pub fn set_all(headers: &mut HeaderMap, changes: &[(HeaderName, HeaderValue)]) {
-    remove_if(headers, |name| changes.iter().any(|(changed, _)| is_alias(name, changed.as_str())));
+/// Replaces each header and its aliases. An empty value only removes the header. Returns whether any was present.
+pub fn set_all(headers: &mut HeaderMap, changes: &[(HeaderName, HeaderValue)]) -> bool {
+    let was_present =
+        remove_if(headers, |name| changes.iter().any(|(changed, _)| is_alias(name, changed.as_str())));
     headers.extend(changes.iter().filter(|(_, value)| !value.is_empty()).cloned());
+    was_present
 }

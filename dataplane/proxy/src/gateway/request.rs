@@ -45,8 +45,15 @@ impl Connection {
             Ok(exchange) => exchange,
             Err(refusal) => return Response::from(refusal).map(Download::new),
         };
-        let response =
-            Router { connection: &self, exchange: &mut exchange, origin, cookies: Vec::new() }.route().await;
+        let response = Router {
+            connection: &self,
+            exchange: &mut exchange,
+            origin,
+            cookies: Vec::new(),
+            has_replaced: false,
+        }
+        .route()
+        .await;
         exchange.finish(response)
     }
 }
@@ -58,6 +65,8 @@ struct Router<'a> {
     origin: Origin,
     /// The `Set-Cookie` headers of the authentication service's approval.
     cookies: Vec<HeaderValue>,
+    /// Whether the client has sent a header that the gateway sets itself.
+    has_replaced: bool,
 }
 
 impl<'a> Router<'a> {
@@ -69,7 +78,7 @@ impl<'a> Router<'a> {
         }
         let host = take_authority(&mut self.exchange.head).ok_or(Refusal::Host)?.host().parse::<Host>().ok();
         headers::prepare_request(&mut self.exchange.head, &self.exchange.upload);
-        self.origin.describe(&mut self.exchange.head.headers);
+        self.has_replaced |= self.origin.describe(&mut self.exchange.head.headers);
 
         let routes = self.connection.gateway.routes.load();
         let token = self.exchange.head.uri.path().strip_prefix(CHALLENGES);
@@ -178,7 +187,7 @@ impl<'a> Router<'a> {
             self.exchange.head.headers.insert(forwarded::PREFIX, value(route.path.as_str())?);
         }
         let sticky = options.sticky_cookie.as_ref().and_then(|name| self.sticky_task(name));
-        forwarded::set_all(&mut self.exchange.head.headers, &parsed.request_headers);
+        self.has_replaced |= forwarded::set_all(&mut self.exchange.head.headers, &parsed.request_headers);
 
         let mut response = self
             .forward(service, Target { protocol: options.backend, sticky, ..self.target(route.port) })
@@ -221,7 +230,7 @@ impl<'a> Router<'a> {
     }
 
     fn remove_identity(&mut self, service: &Service) {
-        headers::remove_if(&mut self.exchange.head.headers, |name| {
+        self.has_replaced |= headers::remove_if(&mut self.exchange.head.headers, |name| {
             service.identity_headers.iter().any(|it| is_alias(name, it))
         });
     }
@@ -279,12 +288,20 @@ impl<'a> Router<'a> {
             self.cookies.extend(headers.get_all(SET_COOKIE).iter().cloned());
             headers.remove(SET_COOKIE);
             headers.extend(self.cookies.drain(..).map(|cookie| (SET_COOKIE, cookie)));
-            // The task may have allowed a shared cache to store the response.
+            // The task may have allowed a shared cache to store the response. A CDN prefers its own headers (RFC 9213).
+            headers::remove_if(headers, |name| {
+                name.ends_with("-cache-control") || ["surrogate-control", "x-accel-expires"].contains(&name)
+            });
             headers.append(CACHE_CONTROL, HeaderValue::from_static("private"));
         }
     }
 
     async fn forward(&mut self, service: &Service, target: Target<'_>) -> Result<Response, Refusal> {
+        // hyper would apply the client's spelling to our headers too, and so hide the length of the body or the client's
+        // identity from a task that matches names by case. It keeps either all spellings or none.
+        if self.has_replaced || !self.exchange.upload.is_empty() {
+            self.exchange.head.extensions.clear();
+        }
         self.exchange
             .forward(&service.balancer, Target { isolates_body: service.is_restricted, ..target })
             .await

@@ -1,7 +1,7 @@
 //! The choice between a host and its wildcard, and the counts of `mesh.clients`.
 
 use mesh_policy::{Label, RuleList, Verdict};
-use mesh_route::{Options, Validity};
+use mesh_route::{Options, Route, Validity};
 
 use crate::support::*;
 
@@ -16,6 +16,24 @@ async fn exact_host_wins_over_longer_wildcard_path() {
 
     world.edit("web", |web| web.routing.routes[0].path = "/admin".parse().unwrap());
     assert_eq!((statuses(&world.get("/login", "").await), other.take().len()), (vec![200], 1));
+}
+
+#[tokio::test]
+async fn exact_host_cannot_respell_path_of_own_restricted_wildcard() {
+    let (mut world, _task) = World::with_task(protected()).await;
+    world.edit("web", |web| {
+        let routes = &mut web.routing.routes;
+        routes.push(Route {
+            path: "/API".parse().unwrap(),
+            options: Options::default(),
+            ..routes[0].clone()
+        });
+        routes[0].host = "*.example.test".parse().unwrap();
+        routes[0].path = "/api/admin".parse().unwrap();
+    });
+    for (path, status) in [("/api/admin", 401), ("/API/admin", 400), ("/API/x", 200)] {
+        assert_eq!(statuses(&world.get(path, "").await), [status], "{path}");
+    }
 }
 
 #[tokio::test]

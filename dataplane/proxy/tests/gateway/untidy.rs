@@ -132,6 +132,21 @@ async fn header_names_keep_their_spelling() {
 }
 
 #[tokio::test]
+async fn client_cannot_respell_headers_of_gateway() {
+    let ([gateway, _], task, mut world) = both_proxies().await;
+    world.edit("web", |web| web.routing.routes[0].options.request_headers = vec![("x-a".into(), "1".into())]);
+    for (sent, body, expected) in [
+        ("content-length: 1\r\n", "x", "Content-Length: 1"),
+        ("transfer-encoding: chunked\r\n", "1\r\nx\r\n0\r\n\r\n", "Transfer-Encoding: chunked"),
+        ("x-forwarded-for: 1\r\n", "", "X-Forwarded-For: 127.0.0.1"),
+        ("x-a: 2\r\n", "", "X-A: 1"),
+    ] {
+        let _client = open(gateway, &(request("POST /", sent) + body)).await;
+        assert_has(&reply(&task, "200 OK||").await, &[expected]);
+    }
+}
+
+#[tokio::test]
 async fn tag_of_compressed_response_works_in_conditions() {
     let ([gateway, _], task, mut world) = both_proxies().await;
     world.edit("web", |web| web.routing.routes[0].options.compress = true);
@@ -157,11 +172,16 @@ async fn forward_auth_passes_renewed_cookies() {
     let port = task.local_addr().unwrap().port();
     let auth = ForwardAuth { service: "web".into(), port, path: "/check".into(), headers: Vec::new() };
     world.edit("web", |web| web.routing.routes[0].options.forward_auth = Some(auth));
-    for (response, part) in [("200 OK|Set-Cookie: a=||", "b=2\r\nSet-Cookie: a=\r"), ("broken", " 502 ")] {
+    for (response, part) in [
+        ("200 OK|CDN-Cache-Control: public|Set-Cookie: a=||", "b=2\r\nSet-Cookie: a=\r"),
+        ("broken", " 502 "),
+    ] {
         let client = open(world.http, &request("GET /", "")).await;
         reply(&task, "200 OK|Set-Cookie: a=1|Set-Cookie: b=2||").await;
         reply(&task, response).await;
-        assert_has(&rest(client).await, &["Set-Cookie: a=1\r", "Cache-Control: private", part]);
+        let seen = rest(client).await;
+        assert_has(&seen, &["Set-Cookie: a=1\r", "Cache-Control: private", part]);
+        assert!(!seen.contains("public"), "{seen}");
     }
 }
 

@@ -19,14 +19,22 @@ pub fn select<'a, T>(
     let (service, route) = describe(best);
     let is_bypassed = |(other_service, other): (&str, &Route)| {
         let outranks = || other.precedence() >= route.precedence() && other.path.may_match(path);
+        let is_same_server = (service, route.port) == (other_service, other.port);
+        // A wildcard never outranks an exact host, but its restriction still protects that path of the same server.
+        let is_respelled = || {
+            is_same_server
+                && other.path.as_str().len() > route.path.as_str().len()
+                && other.path.strip(path).is_none()
+                && other.path.may_match(path)
+        };
         let is_uncovered = || {
             route.options.strip_prefix
                 && !other.options.strip_prefix
-                && (service, route.port) == (other_service, other.port)
+                && is_same_server
                 && !other.path.as_str().is_empty()
                 && other.path.may_match(rest)
         };
-        has_other_rules(other, route) && (outranks() || is_uncovered())
+        has_other_rules(other, route) && (outranks() || is_respelled() || is_uncovered())
     };
     if candidates.map(&describe).any(is_bypassed) { Err(AmbiguousPath) } else { Ok(Some(best)) }
 }

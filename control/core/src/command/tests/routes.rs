@@ -169,6 +169,7 @@ fn updates_and_rollbacks_keep_authentication() {
             "*.c/x=one a.c= a.c/x=one",
         ),
         ("https=*.c/x:1", "https=*.c/x:1,a.c:1 .basic-auth@a.c=one", "*.c/x= a.c=one", "*.c/x= a.c=one"),
+        ("https=a.c:1", "https=a.c/y:1,*.c/x:1 .basic-auth@*.c/x=one", "*.c/x=one a.c/y=", "a.c= a.c/x=one"),
         ("https=a:1 .basic-auth=one", "", "", "a=one"),
         ("https=a:1 .basic-auth@a=one", "https=a:1", "a=one", "a=one"),
         ("https=a:1 .basic-auth=one", "https=a:1 .basic-auth=two", "a=two", "a=two"),

@@ -65,7 +65,8 @@ impl Describer {
 
     /// Returns the current description of this node. Blocks while reading `/proc`.
     pub fn describe(&self) -> NodeDescription {
-        let engine = Box::new(self.engine());
+        // `Self::engine` truncates this list.
+        let published_on = self.engine.lock().unwrap_or_else(PoisonError::into_inner).published_on.clone();
         NodeDescription {
             hostname: hostname(),
             os: std::env::consts::OS.to_owned(),
@@ -74,11 +75,11 @@ impl Describer {
             generic: self.generic.clone(),
             versions: VersionRange::SUPPORTED,
             engine_version: env!("CARGO_PKG_VERSION").to_owned(),
+            engine: Box::new(self.engine()),
             routes: routes(&read("/proc/net/route")),
             listening: listening::now(),
             volumes: None,
-            addresses: addresses(&engine.published_on),
-            engine,
+            addresses: addresses(&published_on),
         }
     }
 }
