@@ -23,15 +23,12 @@ use super::work_queue::WorkQueue;
 use crate::draft::Draft;
 use crate::object::{AllocatedPort, Service, StampAction, Task, TaskState, VolumeSet};
 use crate::scheduler::is_suitable;
-use crate::spec::{Availability, UpdateOrder};
+use crate::spec::{Availability, ServiceMode, UpdateOrder};
 use crate::store::Store;
 
-/// Interval between checks of a replica whose old task blocks its new task. The new task cannot be scheduled while the
-/// old task holds a host port or resources that it needs.
-///
-/// The state of the service's other replicas decides whether the old task may stop first. A change to those replicas
-/// does not trigger a check of this replica, so the reconciler polls.
-const PORT_RETRY: Duration = Duration::from_secs(1);
+/// Interval between checks of a replica whose old task may stop only in a certain state of the service's other replicas.
+/// A change to those replicas does not trigger a check of this replica, so the reconciler polls.
+const REPLICA_RETRY: Duration = Duration::from_secs(1);
 
 /// The tasks to keep in one slot (a replica of a service). The slot's other tasks are shut down.
 #[derive(Debug, Default)]
@@ -81,7 +78,7 @@ pub(super) fn reconcile(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &
         (serving, Some(next), _) if !has_to_move(draft.store(), service, &next) => {
             start_when_due(queue, draft, slot, &next, serving.is_some());
             if serving.is_some_and(|serving| competes_for_resources(&serving, &next)) {
-                queue.wait_until(draft.now().next_multiple_of(PORT_RETRY), slot);
+                queue.wait_until(draft.now().next_multiple_of(REPLICA_RETRY), slot);
             }
         }
         (_, Some(next), _) => {
@@ -155,6 +152,9 @@ fn reconcile_serving(
     let tried = last.id != serving.id && ended_by_itself(last);
     if tried && (updates || (moves && last.spec_version == version)) {
         restart(queue, draft, service, slot, last);
+    } else if moves && order(service) == UpdateOrder::StopFirst && serves_for_others(store, service, serving)
+    {
+        queue.wait_until(draft.now().next_multiple_of(REPLICA_RETRY), slot);
     } else if moves && restart_policy::allows(draft, service, slot, serving) {
         let fresh = new_task(draft, service, slot);
         let task = successor(draft.store(), service, serving, fresh);
@@ -162,6 +162,21 @@ fn reconcile_serving(
     } else if moves {
         retire(draft, serving, TaskState::Shutdown);
     }
+}
+
+/// Returns whether `task` is the last running replica of its service, while another replica is starting. A replica that
+/// has already failed or cannot be placed does not count, so that a drain ends. A task with data follows that data.
+fn serves_for_others(store: &Store, service: &Service, task: &Task) -> bool {
+    let others = || store.service_tasks(service.id).filter(|it| it.slot != task.slot && it.may_run());
+    let is_starting = |other: &Arc<Task>| {
+        other.status.err.is_empty()
+            && Slot::of(other).tasks(store).iter().nth_back(1).is_none_or(|it| !ended_by_itself(it))
+    };
+    matches!(service.spec.mode, ServiceMode::Replicated { .. })
+        && task.volumes.is_empty()
+        && store.directory_pin(task).is_none()
+        && others().all(|it| serving_rank(it) == 0)
+        && others().any(is_starting)
 }
 
 impl SlotTasks {

@@ -228,12 +228,12 @@ fn global_job_reruns_when_drained_node_becomes_active_again() {
     cluster.update_node(node(2), |spec| spec.availability = Availability::Drain).unwrap();
     cluster.run_for(secs(1));
     assert_eq!(unfinished(&cluster, service).len(), 1);
-    cluster.set_behaviour(ending(TaskState::Complete));
     cluster.update_node(node(2), |spec| spec.availability = Availability::Active).unwrap();
     cluster.run_for(secs(3));
-    assert_eq!(completed(&cluster, service), 1);
-    let task = unfinished(&cluster, service)[0].clone();
-    end(&mut cluster, &task, TaskState::Complete);
+    assert_eq!((completed(&cluster, service), unfinished(&cluster, service).len()), (0, 2));
+    for task in unfinished(&cluster, service) {
+        end(&mut cluster, &task, TaskState::Complete);
+    }
     cluster.run_for(secs(1));
     assert_eq!((completed(&cluster, service), unfinished(&cluster, service).len()), (2, 0));
 }

@@ -59,6 +59,21 @@ fn node_drain_keeps_all_replicas_running_with_start_first_order() {
 }
 
 #[test]
+fn stop_first_drain_keeps_last_replica_until_another_runs() {
+    for (other, fewest, finally) in [(Availability::Active, 1, 3), (Availability::Pause, 0, 0)] {
+        let mut cluster = VirtualCluster::new(2, 5);
+        set(&mut cluster, node(2), Availability::Pause);
+        let service = cluster.create_service(service_spec("web", 3)).unwrap();
+        converge(&mut cluster, service, 3);
+        set(&mut cluster, node(2), other);
+        set(&mut cluster, node(1), Availability::Drain);
+        assert_eq!(fewest_running(&mut cluster, service, SOON), fewest);
+        assert_eq!(cluster.running(service), finally);
+        assert!(cluster.live(service).iter().all(|task| task.node != Some(node(1))));
+    }
+}
+
+#[test]
 fn old_task_keeps_running_while_its_start_first_replacement_is_pending() {
     let (mut cluster, service, old, on) = single_replica(2);
     let other = if on == node(1) { node(2) } else { node(1) };
