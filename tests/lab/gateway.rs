@@ -189,6 +189,8 @@ fn https_route_survives_update_and_restart_on_every_node() {
         curl(&lab, node, URL, &[]).ok();
     }
     assert_eq!(lab.must("policy ls --filter action=audit --format {{.Count}}").trim(), "3");
+    let explained = lab.ctl(&["explain", "192.0.2.200", URL]).stdout;
+    assert!(explained.contains("only audited"), "{explained}");
     let scraped = lab.client(|| crate::traffic::get(on(2, crate::metrics::PORT), "/metrics")).unwrap();
     assert!(scraped.contains(r#"label="mesh.clients",action="audit",enforcer="gateway"} 1"#), "{scraped}");
 

@@ -220,11 +220,10 @@ impl Explainer<'_> {
     ) -> Result<(), Stop> {
         let (name, policy) =
             (&service.spec.name, policy::of_service(service, Mode::Allow, &[Label::Clients]));
-        let list = policy.as_ref().and_then(|policy| policy.lists.first()).filter(|list| !list.audit);
+        let list = policy.as_ref().and_then(|policy| policy.lists.first());
+        let verdict = list.zip(client).map(|(list, client)| policy_verdict(list, client, port));
         match client {
-            Some(client)
-                if list.is_some_and(|list| policy_verdict(list, client, port) == Verdict::Denied) =>
-            {
+            Some(client) if verdict == Some(Verdict::Denied) => {
                 let fix = if client.to_canonical().is_ipv4() {
                     format!("meshctl service update --allow-client-add {client}:{port} {name}")
                 } else {
@@ -236,8 +235,13 @@ impl Explainer<'_> {
                 let detail = format!("{ROUTE_CLIENTS} of {name} does not allow {client}");
                 return Err(obstacle("policy", detail, "add the address to that label"));
             }
+            Some(_) if verdict == Some(Verdict::Audited) => {
+                self.pass("policy", format!("{CLIENTS} of {name} has no matching rule, but is only audited"));
+            }
             Some(client) => self.pass("policy", format!("{client} may use the route")),
-            None if list.is_some() || route.is_some_and(|it| it.options.clients.is_some()) => {
+            None if list.is_some_and(|it| !it.audit)
+                || route.is_some_and(|it| it.options.clients.is_some()) =>
+            {
                 self.advise(
                     "policy",
                     "only listed clients may use the route".to_owned(),
