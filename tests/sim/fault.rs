@@ -102,6 +102,10 @@ impl World {
         let agent = usize::try_from(self.rng.under(self.agents.len() as u64))
             .expect("the agent index should fit in a usize");
         match fault {
+            // One crash in four is a power cut of all managers, after which no replica can hide a lost write.
+            Fault::Crash if duration < SECOND => {
+                managers.into_iter().filter(|id| self.crash_manager(*id)).count() > 0
+            }
             Fault::Crash => self.crash_manager(manager),
             Fault::CrashAtDisk => {
                 let (after, done) = (self.rng.under(6), self.rng.chance(500));

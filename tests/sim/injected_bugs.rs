@@ -21,7 +21,6 @@ const SEEDS: u64 = 200;
 /// only to save time. If a test becomes slow, enter the seed that the test prints.
 fn known_seed(bug: Bug, managers: u64) -> Option<u64> {
     match (bug, managers) {
-        (Bug::AckBeforeSync, 3) => Some(31),
         (Bug::DoubleVip | Bug::LostStatus, 3) => Some(1),
         (Bug::EarlyStatusAck | Bug::SkippedChangeCheck, 3) => Some(2),
         (Bug::StaleRead, 3) => Some(15),
