@@ -14,7 +14,7 @@ meshd exports these metrics in the Prometheus text format at `/metrics`, on its 
 [Metrics and logs](../guides/metrics-and-logs.md) shows how to collect them.";
 
 /// The description of each metric label.
-const LABELS: [(&str, &str); 30] = [
+const LABELS: [(&str, &str); 31] = [
     ("action", "`deny` for rejected traffic, and `audit` for traffic that passed in audit mode."),
     (
         "answer",
@@ -37,6 +37,7 @@ const LABELS: [(&str, &str); 30] = [
         "The status class, from `1xx` to `5xx`, or `none` if the target closed the connection without a response.",
     ),
     ("direction", "`sent` for bytes from the caller, and `received` for bytes from the target."),
+    ("enforcer", "`dataplane` for packets and DNS queries, and `gateway` for requests to routes."),
     ("host", "The host of an HTTPS route."),
     ("kind", "`vip` for virtual IPs, and `published` for published ports."),
     ("label", "The service label whose rules were violated, such as `mesh.allow`."),
