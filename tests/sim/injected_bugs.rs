@@ -22,9 +22,8 @@ const SEEDS: u64 = 200;
 fn known_seed(bug: Bug, managers: u64) -> Option<u64> {
     match (bug, managers) {
         (Bug::DoubleVip | Bug::LostStatus, 3) => Some(1),
-        (Bug::EarlyStatusAck | Bug::SkippedChangeCheck, 3) => Some(2),
-        (Bug::StaleRead, 3) => Some(15),
-        (Bug::WallClockTimers, 1) => Some(5),
+        (Bug::EarlyStatusAck | Bug::StaleRead, 3) => Some(2),
+        (Bug::AckBeforeSync, 3) => Some(4),
         _ => None,
     }
 }
