@@ -41,8 +41,11 @@ fn floating_address_survives_node_and_gateway_failures() {
     start("n1");
     lab.must("node update --availability drain n2");
     wait_for_owner("n1");
+    // A node does not take the address back from one with the same priority.
     lab.must("node update --availability active n2");
+    lab.must("node update --availability drain n1");
     wait_for_owner("n2");
+    lab.must("node update --availability active n1");
     lab.must("swarm update --gateway-constraint node.role==manager");
     wait_for_owner("n1");
 }
