@@ -119,14 +119,14 @@ pub async fn serve_connection<S>(
     server.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_MAX);
     let connection = server.serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
     let mut connection = std::pin::pin!(connection.with_upgrades());
-    let served = tokio::select! {
-        served = &mut connection => served,
+    let result = tokio::select! {
+        result = &mut connection => result,
         _ = shutdown.changed() => {
             connection.as_mut().graceful_shutdown();
             connection.await
         }
     };
-    if let Err(error) = served {
+    if let Err(error) = result {
         tracing::debug!(%error, "HTTP client connection failed");
     }
 }
