@@ -110,6 +110,7 @@ lab_part budgets '' '\w+_budgets::'
 lab_part encryption '' cluster_encryption:: encryption:: sites:: tunnel_floods:: upgrade::encryption_
 lab_part certificates gateway gateway_certificates::
 lab_part gateway-updates gateway gateway_updates::
+lab_part gateway-clients gateway gateway_clients::
 lab_part gateway gateway gateway
 lab_part requests requests grpc:: requests::
 lab_part dashboard browser dashboard::
@@ -117,6 +118,7 @@ lab_part clients clients compat:: compose discovery::
 # `make test-soak` runs this test for an hour.
 part soak with SOAK_MINUTES=0 run_tests requests "$(lab_filter soak::)" --run-ignored all
 taken+=(soak::)
+tmpfs=false lab_part other-labs-a-m '' '[a-m]'
 tmpfs=false lab_part other-labs '' .
 
 # These parts repeat lab tests in another configuration, each test once.

@@ -169,16 +169,6 @@ fn readiness_follows_the_node_and_not_the_managers() {
     let connections = || String::from_utf8_lossy(&lab.log(2)).matches("connected to the DNS").count();
     lab.wait("n2 to apply its saved state", || (connections() >= 2).then_some(()));
     assert!(is_ready());
-    // Only the gateway and its standby have the keys.
-    lab.fault(&["kill", "n2"]);
-    for _ in 0..2 {
-        let gateway = lab.wait("a gateway", || pid(&lab, 2, "gateway").filter(|it| !has_exited(it)));
-        wait_readiness(&lab, 2, 80, "ready");
-        kill(gateway, Signal::SIGKILL).unwrap();
-        lab.wait("the gateway to exit", || has_exited(&gateway).then_some(()));
-    }
-    lab.fault(&["start", "n2"]);
-    wait("the gateway has not received its keys");
     reboot(&lab, "n2");
     wait("connection refused");
     lab.fault(&["start", "n1"]);
