@@ -169,6 +169,14 @@ fn readiness_follows_the_node_and_not_the_managers() {
     let connections = || String::from_utf8_lossy(&lab.log(2)).matches("connected to the DNS").count();
     lab.wait("n2 to apply its saved state", || (connections() >= 2).then_some(()));
     assert!(is_ready());
+
+    // Only the gateway and its standby have the keys. A connection to the standby's socket dismisses it.
+    lab.fault(&["kill", "n2"]);
+    let dismiss = || UnixStream::connect("/run/mesh/gateway.standby").err();
+    lab.wait("the standby to exit", || lab.inside(Machine::Node(node_name(2)), dismiss));
+    kill(pid(&lab, 2, "gateway").unwrap(), Signal::SIGKILL).unwrap();
+    lab.fault(&["start", "n2"]);
+    wait("the gateway has not received its keys");
     reboot(&lab, "n2");
     wait("connection refused");
     lab.fault(&["start", "n1"]);

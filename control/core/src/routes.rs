@@ -5,7 +5,7 @@ pub(crate) mod access;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mesh_route::{Host, Prefix, Route, Scheme, Users};
+use mesh_route::{Host, Prefix, READINESS_PATH, Route, Scheme, Users};
 
 use crate::label::{self, GatewayValues, OFF, excerpt, option_for, route_option};
 use crate::object::{Node, Service};
@@ -55,6 +55,10 @@ pub(crate) fn check(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
     if spec.uses_gateway() && spec.task.container.options.host_network {
         let reason =
             "the gateway cannot reach tasks on the host network; use an overlay network, or no network";
+        return Err(Refusal::invalid("route", reason));
+    }
+    if spec.routing().routes.iter().any(|route| route.path.as_str() == READINESS_PATH) {
+        let reason = format!("the gateway serves {READINESS_PATH} itself; choose another path");
         return Err(Refusal::invalid("route", reason));
     }
     match store.route_conflict(spec) {

@@ -129,8 +129,9 @@ pub(crate) fn check_gateway_overlaps<'a>(
         (Ok(_), Some(taken)) => format!("{subnet} overlaps the network {taken}"),
         (Ok(_), None) => return Ok(()),
     };
+    let command = if store.cluster().is_some() { "update" } else { "init" };
     let reason =
-        format!("{conflict}; choose an unused range with `meshctl swarm update --gateway-subnet CIDR`");
+        format!("{conflict}; choose an unused range with `meshctl swarm {command} --gateway-subnet CIDR`");
     Err(Refusal::invalid("gateway subnet", reason))
 }
 

@@ -12,9 +12,6 @@ use tokio::time::Instant;
 use crate::lock;
 use crate::serve::response::{self, Response};
 
-/// The path of the URL, for any host and for requests without a host.
-pub const PATH: &str = "/.well-known/mesh/ready";
-
 /// The reason why a node should get no new connections. The message is public.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, thiserror::Error)]
 #[cbor(index_only)]

@@ -8,13 +8,13 @@ use hyper::header::{CACHE_CONTROL, COOKIE, HOST, HeaderName, HeaderValue, SET_CO
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, PathAndQuery};
 use hyper::{HeaderMap, Request, StatusCode};
-use mesh_route::{AmbiguousPath, ForwardAuth, Host, RequestPath, Route, Scheme};
+use mesh_route::{AmbiguousPath, ForwardAuth, Host, READINESS_PATH, RequestPath, Route, Scheme};
 use tokio::time::timeout;
 
+use super::Gateway;
 use super::compress::{compress, mark_tag, unmark_tags};
 use super::forwarded::{self, Origin, is_alias};
 use super::routes::{Entry, Service};
-use super::{Gateway, readiness};
 use crate::forward::{self, Client, Record, Target, Upload, headers};
 use crate::report::Edge;
 use crate::serve::clients::ConnectionPermit;
@@ -72,7 +72,7 @@ struct Router<'a> {
 impl<'a> Router<'a> {
     async fn route(&mut self) -> Result<Response, Refusal> {
         self.exchange.check_support()?;
-        if self.exchange.head.uri.path() == readiness::PATH {
+        if self.exchange.head.uri.path() == READINESS_PATH {
             let gateway = &self.connection.gateway;
             return Ok(gateway.checks.respond(gateway.routes.load().settings.unready));
         }

@@ -26,6 +26,8 @@ pub use requests::{AppProtocol, RequestOptions, Retry};
 pub use select::select;
 pub use users::{Users, UsersError};
 
+/// The path of the readiness URL. The gateway serves it for any host, and for requests without a host.
+pub const READINESS_PATH: &str = "/.well-known/mesh/ready";
 /// Time for which a node keeps accepting connections after its readiness URL last reported success.
 pub const READINESS_NOTICE: Duration = Duration::from_secs(15);
 /// Maximum time for which a proxy finishes its requests after it has stopped accepting connections.

@@ -136,6 +136,13 @@ fn gateway_ports_conflict_in_every_order() {
 }
 
 #[test]
+fn route_cannot_take_readiness_path() {
+    let mut fixture = Fixture::new();
+    assert_refused(fixture.service(routed("web", "http=a/.well-known/mesh/ready/:1")), "gateway serves");
+    fixture.service(routed("web", "http=a/.well-known:1")).unwrap();
+}
+
+#[test]
 fn readiness_port_conflicts_in_every_order() {
     let mut fixture = Fixture::new();
     let on = |name, number| publishing(name, &[port(number, PublishMode::Ingress, Protocol::Tcp)]);
