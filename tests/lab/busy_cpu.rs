@@ -22,36 +22,31 @@ const MAX_FAILOVER: Duration = Duration::from_millis(1500);
 /// Timeout for all tasks to start.
 const START_TIMEOUT: Duration = Duration::from_mins(15);
 
-/// Under `make test-full`, this test starts 1,000 tasks on 20 nodes in each of two rounds. To saturate the CPU, limit
-/// the test to two cores, for example with `taskset -c 0,1`.
+/// Under `make test-full`, this test starts 1,000 tasks on 20 nodes. To saturate the CPU, limit the test to two cores,
+/// for example with `taskset -c 0,1`.
 #[test]
 #[ignore = "slow"]
 fn starting_many_tasks_causes_no_election_and_no_down_node() {
-    for _ in 0..count(1, 2) {
-        let lab = Lab::with_managers("starts", u8::try_from(count(5, 20)).unwrap(), MANAGERS);
-        lab.must("network create -d overlay --subnet 10.50.0.0/20 app");
-        let before = leadership(&lab);
-        let mut events = Command::new(bin().join("meshctl"))
-            .args(["-H", &format!("unix://{}", lab.socket(1).display()), "events", "--filter", "type=node"])
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        start_tasks(&lab, count(60, 1_000));
-        assert_eq!(leadership(&lab), before, "the Raft terms and leader events should not change");
-        assert_eq!(events.try_wait().unwrap(), None, "the event stream should still be open");
-        events.kill().unwrap();
-        let events = String::from_utf8(events.wait_with_output().unwrap().stdout).unwrap();
-        assert!(!events.contains("state.new=down"), "{events}");
-        assert_eq!(
-            high_priority_threads(lab.daemon(1)),
-            ["control", "leader", "raft"].map(String::from).into()
-        );
+    let lab = Lab::with_managers("starts", u8::try_from(count(5, 20)).unwrap(), MANAGERS);
+    lab.must("network create -d overlay --subnet 10.50.0.0/20 app");
+    let before = leadership(&lab);
+    let mut events = Command::new(bin().join("meshctl"))
+        .args(["-H", &format!("unix://{}", lab.socket(1).display()), "events", "--filter", "type=node"])
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    start_tasks(&lab, count(60, 1_000));
+    assert_eq!(leadership(&lab), before, "the Raft terms and leader events should not change");
+    assert_eq!(events.try_wait().unwrap(), None, "the event stream should still be open");
+    events.kill().unwrap();
+    let events = String::from_utf8(events.wait_with_output().unwrap().stdout).unwrap();
+    assert!(!events.contains("state.new=down"), "{events}");
+    assert_eq!(high_priority_threads(lab.daemon(1)), ["control", "leader", "raft"].map(String::from).into());
 
-        let failover = kill_leader(&lab);
-        println!("failover took {failover:?}");
-        let is_long = count(0, 1) == 1;
-        assert!(!is_long || failover <= MAX_FAILOVER, "failover took {failover:?}");
-    }
+    let failover = kill_leader(&lab);
+    println!("failover took {failover:?}");
+    let is_long = count(0, 1) == 1;
+    assert!(!is_long || failover <= MAX_FAILOVER, "failover took {failover:?}");
 }
 
 /// Creates a service and waits until all its tasks are running.

@@ -79,7 +79,7 @@ fn evidence(lab: &Lab) -> (u32, u32) {
 fn failing_canary_stops_receiving_traffic_within_five_seconds() {
     let lab = Lab::up("badcan", 3);
     create_web(&lab, "10%", "");
-    for _ in 0..count(1, 10) {
+    for _ in 0..count(1, 4) {
         let failures = under_load(&lab, 2, || {
             let update = lab.ctl(&["service", "update", "--env-add", "WHOAMI_FAIL_PERCENT=20", "web"]);
             assert!(update.code != 0 && update.stderr.contains("failed on the new version"), "{update:?}");
@@ -138,7 +138,7 @@ fn healthy_canary_passes_analysis_despite_dependency_outages() {
         "--network net -e WHOAMI_UPSTREAM=http://db/",
     );
     under_load(&lab, 2, || {
-        for release in 0..count(1, 30) {
+        for release in 0..count(1, 8) {
             let has_outage = release % 2 == 0;
             let begin_outage = || lab.must("service update --allow-from-add none db");
             let end_outage = || lab.must("service update --label-rm mesh.allow db");

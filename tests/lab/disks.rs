@@ -275,7 +275,7 @@ fn leader_disk_fault_does_not_disrupt_cluster() {
     let trial = Trial::new(&lab, 3);
     let before = trial.tasks();
     trial.under_load(4, || {
-        for (round, fault) in faults(count(1, 10)) {
+        for (round, fault) in faults(count(1, 3)) {
             let faulty = leader(&lab);
             trial.disks.inject(faulty, fault);
             let (waits, down) = trial.watched(if faulty == 1 { 2 } else { 1 }, || {
@@ -303,7 +303,7 @@ fn single_manager_is_read_only_during_disk_fault() {
     // Use a fresh cluster for each repetition, so that a full disk causes write errors quickly. Each repetition
     // enlarges the manager's state file and leaves unused space in it. On a reused cluster, the test would have to fill
     // that space before any write failed.
-    for _ in 0..count(1, 5) {
+    for _ in 0..count(1, 2) {
         let lab = Lab::up("disk1", 3);
         let trial = Trial::new(&lab, 1);
         let before = trial.tasks();

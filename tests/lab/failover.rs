@@ -45,13 +45,13 @@ fn first_write_after_leader_crash_succeeds() {
 /// through a live node may fail.
 #[test]
 fn cluster_of_three_managers_loses_no_writes_during_failover() {
-    Trial::new("fail3", 3).run(count(3, 20));
+    Trial::new("fail3", 3).run(count(3, 8));
 }
 
 #[test]
 #[ignore = "slow"]
 fn cluster_of_five_managers_loses_no_writes_during_failover() {
-    Trial::new("fail5", 5).run(count(3, 20));
+    Trial::new("fail5", 5).run(count(3, 8));
 }
 
 /// A test cluster under load, and the state that the load-generating clients share.

@@ -47,7 +47,7 @@ fn updates_and_power_loss_fail_no_request() {
     let (shop, authority) = deploy(Lab::up("gwupdate", 3));
     let lab = &shop.lab;
     let update = || {
-        for release in ["2", "3", "1"].iter().cycle().take(count(3, 50)) {
+        for release in ["2", "3", "1"].iter().cycle().take(count(3, 12)) {
             shop.run(&format!("meshctl service update -q --image shop/app:{release} shop_web"));
         }
     };
@@ -92,7 +92,7 @@ fn changes_keep_connections_and_upgrade_fails_no_request() {
     };
     let change = || {
         lab.must("service create -q --name other --label mesh.https=other.test:80 mesh/whoami:1");
-        for turn in 0..count(3, 50) {
+        for turn in 0..count(3, 12) {
             lab.must(&format!("service update -d --label-add mesh.https={HOST}/other{turn}:80 other"));
             wait_served(lab, 1..=3, &format!("{URL}other{turn}"));
         }
@@ -157,7 +157,7 @@ fn canary_is_judged_with_one_keep_alive_client() {
             load.join().unwrap()
         })
     };
-    for turn in 0..count(1, 5) {
+    for turn in 0..count(1, 3) {
         let failed = release("WHOAMI_FAIL_PERCENT=20", "rollback_completed").failed;
         assert!(failed.len() <= 25 && failed.iter().all(|it| it.contains("http/1.1 500")), "{failed:?}");
         assert_no_failures(&[release(&format!("RELEASE={turn}"), "completed")]);

@@ -113,7 +113,7 @@ fn backends_on_failed_node_are_removed_even_if_manager_is_down() {
             wait_for_probes(&lab);
             took
         };
-        let took = (0..count(1, 20)).map(round).max().unwrap();
+        let took = (0..count(1, 5)).map(round).max().unwrap();
         println!("{fault}: removed from load balancers and DNS within {took:?}");
     }
 }

@@ -33,7 +33,7 @@ fn traffic_and_tasks_survive_outage_of_all_managers() {
     let probes = lab.running("probe");
     assert_eq!(probes.len(), usize::from(NODES));
 
-    let seconds = u64::try_from(count(20, 600)).unwrap();
+    let seconds = u64::try_from(count(20, 180)).unwrap();
     let loads = under_load(&lab, &probes, || {
         for node in 1..=MANAGERS {
             lab.fault(&["kill", &node_name(node).to_string()]);

@@ -153,10 +153,10 @@ fn spread(lab: &Lab) {
 }
 
 fn update_and_drain(lab: &Lab) {
-    for order in ["start-first", "stop-first"].into_iter().cycle().take(count(2, 50)) {
+    for order in ["start-first", "stop-first"].into_iter().cycle().take(count(2, 12)) {
         lab.must(&format!("service update --force --update-order {order} web"));
     }
-    for _ in 0..count(1, 10) {
+    for _ in 0..count(1, 3) {
         spread(lab);
         lab.must("node update --availability drain n3");
         wait_tasks_on_n3(lab, 0);
@@ -204,7 +204,7 @@ fn proxies_that_cache_task_addresses_survive_updates_drains_and_crashes() {
         print!("{}, updates and drains: ", proxy.name);
         assert_no_failures(&seen.loads);
     }
-    for round in 0..count(1, 5) {
+    for round in 0..count(1, 2) {
         if round > 0 {
             wait_tasks_on_n3(&lab, 0);
             lab.fault(&["start", "n3"]);

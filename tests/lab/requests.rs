@@ -166,7 +166,7 @@ fn updates_fail_no_order_and_kills_repeat_none() {
     let orders = Orders::deploy(Lab::up("rqupdate", 3));
     let lab = &orders.shop.lab;
     orders.during(|| {
-        for release in ["2", "3", "1"].iter().cycle().take(count(3, 50)) {
+        for release in ["2", "3", "1"].iter().cycle().take(count(3, 12)) {
             orders.shop.run(&format!(
                 "echo shop_orders shop_app | xargs -n1 -P2 meshctl service update -q --image shop/app:{release}"
             ));

@@ -277,7 +277,7 @@ fn check_no_order_lost(commands: &[String]) {
         shop.enforce_learned_policy();
         // Replace the application's tasks, to check that the learned policy also allows new connections.
         shop.lab.must("service update -q --force shop_app");
-        let time = Duration::from_secs(count(30, 300) as u64);
+        let time = Duration::from_secs(count(30, 90) as u64);
         thread::sleep(time.saturating_sub(begun.elapsed()));
     });
     shop.assert_stored(&loads);

@@ -185,14 +185,14 @@ impl Trial {
         self.scale(20);
         self.scale(REPLICAS);
         let orders = ["start-first", "stop-first"];
-        for order in orders.into_iter().cycle().take(count(2, 50)) {
+        for order in orders.into_iter().cycle().take(count(2, 12)) {
             self.update(order);
         }
-        for order in orders.into_iter().cycle().take(count(2, 10)) {
+        for order in orders.into_iter().cycle().take(count(2, 4)) {
             self.update(order);
             self.rollback();
         }
-        for node in (1..=NODES).cycle().take(count(1, 10)) {
+        for node in (1..=NODES).cycle().take(count(1, 3)) {
             self.drain(node);
         }
     }

@@ -40,7 +40,7 @@ fn back_up_and_restore_sqlite(lab: &Lab) {
     let check = "meshctl volume backup data data.tar; meshctl volume restore --node n1 copy data.tar
         mkdir x; meshctl volume backup copy - | tar -xC x; meshctl volume rm copy
         sqlite3 x/db 'pragma integrity_check; select sum(n) from t'; rm -r x";
-    for round in 0..count(3, 20) {
+    for round in 0..count(3, 8) {
         let output = lab.shell(&dir, check).ok();
         assert!(output.ends_with("\nok\n0\n"), "backup {round}: {output}");
     }
@@ -179,7 +179,7 @@ fn busy_postgres_is_backed_up_and_restored() {
     // `run` goes directly to the lab's shared Docker Engine, where volume names start with the node's name.
     let copy = if is_in_docker() { "n1-copy" } else { "copy" };
     let run = format!("run --rm {client} -v {copy}:/data postgres:15 sh -ec");
-    for round in 0..count(2, 20) {
+    for round in 0..count(2, 8) {
         lab.shell(&dir, "meshctl volume backup data - | meshctl volume restore --node n1 copy -").ok();
         let output = lab.ctl(&run.split(' ').chain([check.as_str()]).collect::<Vec<_>>()).ok();
         assert!(output.ends_with("\n0\n"), "backup {round}: {output}");

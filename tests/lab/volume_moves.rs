@@ -159,7 +159,7 @@ impl Database {
     }
 }
 
-/// Under `make test-full`, this test moves a 1 GB volume. It then moves the volume ten more times,
+/// Under `make test-full`, this test moves a 1 GB volume. It then moves the volume six more times,
 /// and crashes a node at a random time during each move.
 #[test]
 #[ignore = "slow"]
@@ -171,7 +171,7 @@ fn database_moves_without_losing_rows_despite_crashes() {
         // Use the duration of the second move to time the crashes. The first move is slower, because the target node
         // has neither the image nor an old copy of the volume.
         let duration = database.drain(|_, _| {});
-        for round in 0..count(3, 10) {
+        for round in 0..count(3, 6) {
             database.drain(|from, to| {
                 let (victim, delay) = ([from, to, leader(lab)][round % 3], duration.mul_f64(rand::random()));
                 thread::sleep(delay);

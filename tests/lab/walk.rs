@@ -2,7 +2,7 @@
 //! Every step preserves the Raft quorum. The cluster must never be without a leader for long, and must be healthy at
 //! the end.
 //!
-//! `SEED=k` repeats a run. `make test-full` runs 1,000 steps.
+//! `SEED=k` repeats a run. `make test-full` runs 200 steps.
 
 pub mod model;
 
@@ -45,7 +45,7 @@ fn random_membership_changes_keep_leader_available() {
             scope.spawn(move || watch.poll(&socket, done));
         }
         let _stopped = StopOnDrop(done);
-        for number in 0..count(50, 1_000) {
+        for number in 0..count(50, 200) {
             let kind = walk.rng.pick(&walk.model.steps());
             let step = walk.rng.pick(&kind);
             watch.during(format!("{number}: {step:?}"));

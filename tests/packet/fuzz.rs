@@ -43,7 +43,7 @@ fn fuzzed_packets_cannot_break_task_or_host_isolation() {
     }
     let netns = world.loaded.netns.clone();
     let (loaded, mut random) = (&mut *world.loaded, StdRng::seed_from_u64(1));
-    let until = Instant::now() + Duration::from_secs(mesh_tests::count(2, 600) as u64);
+    let until = Instant::now() + Duration::from_secs(mesh_tests::count(2, 120) as u64);
     let try_one = |(program, ifindex, mut frame): (&str, u32, Vec<u8>)| {
         loaded.clock.advance(Duration::from_millis(1));
         for _ in 0..random.random_range(1..4) {

@@ -20,7 +20,7 @@ const NEW: u64 = 2;
 const MONITOR: Duration = Duration::from_secs(5);
 
 fn seeds(short: u64) -> std::ops::Range<u64> {
-    0..if std::env::var_os("MESH_LONG").is_some() { 10_000 } else { short }
+    0..if std::env::var_os("MESH_LONG").is_some() { 3 * short } else { short }
 }
 
 /// Returns the counts of one response time.

@@ -47,7 +47,7 @@ fn tasks_never_start_without_acknowledged_writes() {
     if let Some(seed) = from_environment("SEED") {
         return disks::run(seed, &[], true);
     }
-    let default = if std::env::var_os("MESH_LONG").is_some() { 10_000 } else { SEEDS };
+    let default = if std::env::var_os("MESH_LONG").is_some() { SEEDS_LONG } else { SEEDS };
     let seeds = from_environment("SEEDS").unwrap_or(default);
     let broken = broken(seeds, |seed| disks::run(seed, &[], false));
     assert!(broken.is_empty(), "{}replay one with SEED=k: {broken:#?}", count(&broken, seeds));

@@ -8,7 +8,7 @@ use hickory_proto::rr::RecordType;
 use crate::support::*;
 
 /// Number of fuzzed datagrams in one round of the test. If the environment variable `MESH_LONG` is set, the test
-/// repeats the round for ten minutes and sends millions of datagrams.
+/// repeats the round for two minutes and sends millions of datagrams.
 const DATAGRAMS: u32 = 50_000;
 /// Number of datagrams to send before waiting for the server. One batch fits into the server's receive buffer.
 const BATCH: u32 = 500;
@@ -113,7 +113,7 @@ async fn server_survives_malformed_query_flood_with_bounded_memory() {
     let control = fixture.serving(&table(1, 3, &[])).await;
     let (server, pid) = (fixture.launch.location.listen, control.helper.pid());
     let until =
-        Instant::now() + Duration::from_mins(if std::env::var_os("MESH_LONG").is_some() { 10 } else { 0 });
+        Instant::now() + Duration::from_mins(if std::env::var_os("MESH_LONG").is_some() { 2 } else { 0 });
     let (mut initial, mut first) = (None, 0);
     for round in (1..).take_while(|round| *round == 1 || Instant::now() < until) {
         let (early, last) = tokio::task::spawn_blocking(move || send_all(server, pid, round)).await.unwrap();

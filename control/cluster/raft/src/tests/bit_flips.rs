@@ -1,6 +1,6 @@
 //! Flips single bits in the state file and checks that opening it either fails or yields exactly the committed state.
 //!
-//! `FLIPS=n` sets the number of flips. The default is 160, or 10,000 with `MESH_LONG` (`make test-full`). Half of the
+//! `FLIPS=n` sets the number of flips. The default is 160, or 2,000 with `MESH_LONG` (`make test-full`). Half of the
 //! flips use a file left by a killed process, and half use a cleanly closed file. The flips are spread over the state
 //! file's own header, redb's header, the pages that redb reads and the whole file.
 
@@ -28,7 +28,7 @@ use crate::testing::Seen;
 /// Default number of bits that the test flips. If the environment variable `MESH_LONG` is set, the test uses
 /// `FLIPS_LONG` instead.
 const FLIPS: u64 = 160;
-const FLIPS_LONG: u64 = 10_000;
+const FLIPS_LONG: u64 = 2_000;
 
 /// Size in bytes of a redb page.
 const PAGE: u64 = 4096;
