@@ -500,11 +500,11 @@ impl Lab {
         self.wait_converged();
     }
 
-    /// Polls `condition` every 20 ms until it returns a value. After [`TIMEOUT`], panics with "timed out waiting for"
-    /// followed by `what`.
+    /// Polls `condition` every 20 ms until it returns a value. After three times [`TIMEOUT`], panics with "timed out
+    /// waiting for" followed by `what`. On a saturated machine, meshd alone can need 30 seconds to start.
     #[track_caller]
     pub fn wait<T>(&self, what: &str, condition: impl FnMut() -> Option<T>) -> T {
-        self.wait_up_to(TIMEOUT, what, condition)
+        self.wait_up_to(3 * TIMEOUT, what, condition)
     }
 
     /// Polls `condition` every 20 ms until it returns a value. Panics after `timeout`.
