@@ -57,7 +57,7 @@ pub fn count(short: usize, long: usize) -> usize {
     if is_in_docker() { short } else { mesh_tests::count(short, long) }
 }
 
-/// Default timeout for waits and API requests.
+/// Default timeout for API requests and sockets. [`Lab::wait`] allows three times as long.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running lab, which is a test cluster of simulated machines. Dropping the value removes the lab, and prints
