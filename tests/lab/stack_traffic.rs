@@ -52,8 +52,10 @@ fn watch_totals(times: usize) -> io::Result<()> {
     reader.read_to_end(&mut Vec::new()).map(drop)
 }
 
-/// Runs `work` while a client opens one WebSocket after another, each for `times` messages.
-fn with_web_sockets(lab: &Lab, times: usize, work: impl FnOnce()) {
+/// Runs `work` while a client opens one WebSocket after another, each for `times` messages. Returns how many
+/// of them ended in order.
+fn with_web_sockets(lab: &Lab, times: usize, work: impl FnOnce()) -> usize {
+    lab.client(|| watch_totals(1)).unwrap();
     let stop = AtomicBool::new(false);
     let watch = |_| watch_totals(times).map(|()| Duration::ZERO).map_err(|error| error.to_string());
     thread::scope(|scope| {
@@ -61,9 +63,8 @@ fn with_web_sockets(lab: &Lab, times: usize, work: impl FnOnce()) {
         let client = scope.spawn(|| lab.client(|| paced(1, &stop, watch)));
         work();
         drop(guard);
-        let load = client.join().unwrap();
-        assert!(load.done > 0, "{load:?}");
-    });
+        client.join().unwrap().done
+    })
 }
 
 /// Returns the tasks whose process has ended with `SIGKILL`.
@@ -85,7 +86,7 @@ fn twenty_updates_with_shutdown_recipes_lose_no_request() {
             assert_eq!(killed_tasks(&shop.lab), [Value::Null; 0]);
         }
     };
-    shop.assert_stored(&shop.under_load(|| with_web_sockets(&shop.lab, 60, update)));
+    shop.assert_stored(&shop.under_load(|| assert!(with_web_sockets(&shop.lab, 60, update) > 0)));
 }
 
 #[test]
@@ -94,7 +95,8 @@ fn update_without_shutdown_recipes_reports_every_kill() {
     let shop = Shop::deployed(Lab::up("nograce", 3), "");
     let mut printed = String::new();
     let update = || printed = shop.run(&format!("RELEASE=2 {DEPLOY} shop"));
-    let loads = shop.under_load(|| with_web_sockets(&shop.lab, 60, update));
+    // The kills can cut every WebSocket.
+    let loads = shop.under_load(|| _ = with_web_sockets(&shop.lab, 60, update));
     println!("{printed}{} requests failed", loads.iter().map(|load| load.failed.len()).sum::<usize>());
     let (killed, report) = (killed_tasks(&shop.lab), "killed after the grace period with");
     // The gRPC servers ignore the stop signal.
@@ -177,6 +179,6 @@ fn map_never_shows_broken_service_as_healthy() {
     thread::scope(|scope| {
         let _guard = StopOnDrop(&ended);
         scope.spawn(|| shop.order(0, &ended));
-        with_web_sockets(lab, 1, break_each);
+        assert!(with_web_sockets(lab, 1, break_each) > 0);
     });
 }
