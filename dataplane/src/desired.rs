@@ -351,6 +351,18 @@ pub struct Vip {
     pub balancing: Balancing,
     #[serde(default)]
     pub proxied: Option<Proxied>,
+    #[serde(default)]
+    pub hold: Option<Hold>,
+}
+
+/// A period in which new flows to a VIP are dropped instead of refused, so that their clients try again. It does not
+/// apply to the tasks of the VIP's own service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    /// The end of the period, in `CLOCK_MONOTONIC` nanoseconds.
+    pub until: u64,
+    /// The same policy as in [`Proxied::policy`]. A denied caller is refused at once.
+    pub policy: Option<Policy>,
 }
 
 /// The TCP ports of a VIP whose new connections go to the request proxy while it listens. The proxy may connect to
@@ -414,6 +426,9 @@ pub struct PublishedPort {
     /// the presence of `mesh.allow` are needed here.
     #[serde(default)]
     pub policy: Option<Policy>,
+    /// The end of a [`Hold`] of this port, in `CLOCK_MONOTONIC` nanoseconds.
+    #[serde(default)]
+    pub hold_until: Option<u64>,
 }
 
 /// A port that a service with `mesh.allow` publishes on other nodes. The caller's node must refuse its tasks there,

@@ -120,6 +120,7 @@ mod needs_root {
             balancing: crate::desired::Balancing::default(),
             inactive: BTreeSet::new(),
             loopback_only: false,
+            hold_until: None,
             policy: None,
         }
     }

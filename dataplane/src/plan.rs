@@ -162,6 +162,7 @@ fn is_current(existing: &InstalledFrontend, wanted: &DesiredFrontend) -> bool {
         && existing.owners == wanted.owners
         && existing.entry.flags == wanted.flags
         && existing.entry.policy == wanted.policy
+        && existing.entry.hold_until == wanted.hold_until
         && existing.entry.service == wanted.service
         && existing.entry.target_port.get() == wanted.target_port
 }
@@ -185,6 +186,7 @@ fn install(
         target_port: Be16::new(wanted.target_port),
         flags: wanted.flags,
         policy: wanted.policy,
+        hold_until: wanted.hold_until,
     };
     let slice = slices.allocate(entry.slice_len(), now).or_else(|_| {
         entry.flags &= !TABLE;

@@ -146,7 +146,8 @@ pub(crate) fn wanted<'a>(state: &'a DesiredState, whole: &'a DesiredState) -> BT
         Location::Remote(_) => None,
     });
     let of_vips = whole.vips.iter().filter_map(|vip| vip.proxied.as_ref()?.policy.as_ref());
-    of_ports.chain(of_vips).chain(of_tasks).map(|policy| (policy.id, policy)).collect()
+    let of_holds = whole.vips.iter().filter_map(|vip| vip.hold.as_ref()?.policy.as_ref());
+    of_ports.chain(of_vips).chain(of_holds).chain(of_tasks).map(|policy| (policy.id, policy)).collect()
 }
 
 /// Reports to `meshctl doctor` which parts of `state` do not fit in the maps of guarded ports.

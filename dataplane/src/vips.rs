@@ -25,6 +25,8 @@ pub struct VipView {
     pub backends: Vec<BackendView>,
     /// Ports of the VIP that are balanced by request.
     pub proxied: Vec<u16>,
+    /// The end of the [`crate::desired::Hold`], in `CLOCK_MONOTONIC` nanoseconds. It may have passed.
+    pub hold_until: Option<u64>,
 }
 
 /// A backend that accepts new flows.
@@ -51,6 +53,7 @@ pub fn vips(state: &DesiredState) -> Vec<VipView> {
         service: vip.service.clone(),
         backends: backends(&vip.backends),
         proxied: vip.proxied.iter().flat_map(|it| &it.ports).copied().collect(),
+        hold_until: vip.hold.as_ref().map(|hold| hold.until),
     });
     let published = state.published.iter().map(|port| VipView {
         network: None,
@@ -60,6 +63,7 @@ pub fn vips(state: &DesiredState) -> Vec<VipView> {
         service: port.service.clone(),
         backends: backends(&port.backends),
         proxied: Vec::new(),
+        hold_until: port.hold_until,
     });
     vips.chain(published).collect()
 }

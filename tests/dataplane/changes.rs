@@ -42,7 +42,7 @@ fn change(state: &mut DesiredState, first: &DesiredState, rng: &mut StdRng) {
         }
         3 => drop(state.endpoints.remove(&id)),
         4 => {
-            let mut vip = Vip { address, service, backends, proxied: None, ..first.vips[0] };
+            let mut vip = Vip { address, service, backends, proxied: None, hold: None, ..first.vips[0] };
             vip.balancing.method = rng.random_ratio(1, 8).then_some(Method::Maglev);
             state.vips.insert(rng.random_range(..=state.vips.len()), vip);
         }

@@ -86,6 +86,7 @@ async fn task_in_two_networks_is_reachable_in_both() {
         service: "inner".to_owned(),
         backends,
         proxied: None,
+        hold: None,
         ..world.vips[0]
     });
     world.apply().await;

@@ -98,6 +98,7 @@ impl Site {
             balancing: Balancing::default(),
             inactive: BTreeSet::new(),
             loopback_only: false,
+            hold_until: None,
             policy: None,
         }));
         let site =

@@ -258,6 +258,7 @@ impl World {
             backends: backends.clone(),
             balancing: Balancing::default(),
             proxied: None,
+            hold: None,
         });
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             self.published.push(PublishedPort {
@@ -269,6 +270,7 @@ impl World {
                 balancing: Balancing::default(),
                 inactive: BTreeSet::new(),
                 loopback_only: false,
+                hold_until: None,
                 policy: None,
             });
         }
@@ -351,6 +353,7 @@ impl World {
                 service: format!("service-{number}"),
                 backends: (100 + number * 10..110 + number * 10).collect(),
                 proxied: None,
+                hold: None,
                 ..state.vips[0]
             });
         }

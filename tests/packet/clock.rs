@@ -53,7 +53,7 @@ impl Clock {
         self.0.set(0, (self.now() + TEST_INTERVAL).next_multiple_of(TEST_INTERVAL), 0).unwrap();
     }
 
-    fn now(&self) -> u64 {
+    pub fn now(&self) -> u64 {
         self.0.get(&0, 0).unwrap()
     }
 

@@ -29,7 +29,7 @@ const VIP_PORT: &str = "10.0.1.100:80";
 const REQUEST: &[u8] = b"GET / HTTP/1.1\r\n\r\n";
 
 /// Returns a test node with an empty service map. Each task's workload ID is its endpoint ID plus 100.
-fn world() -> World {
+pub fn world() -> World {
     let mut world = World::new();
     for (key, _) in world.all::<EdgeKey, EdgeCounters>(map::EDGES) {
         world.remove::<EdgeKey, EdgeCounters>(map::EDGES, &key);
@@ -52,7 +52,7 @@ fn workload(id: u32) -> u64 {
 }
 
 /// Returns the counters of each service map edge, keyed by caller, target kind, target and port.
-fn edges(world: &mut World) -> BTreeMap<(u64, u32, u64, u16), Counts> {
+pub fn edges(world: &mut World) -> BTreeMap<(u64, u32, u64, u16), Counts> {
     let all = world.all::<EdgeKey, EdgeCounters>(map::EDGES).into_iter();
     all.map(|(key, it)| {
         ((key.caller, key.kind, key.target, key.port), Counts::between(&EdgeCounters::default(), &it))

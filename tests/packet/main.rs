@@ -36,6 +36,7 @@ mod foreign;
 mod forged;
 mod fragments;
 mod fuzz;
+mod hold;
 mod interfaces;
 mod isolation;
 mod kept_addresses;

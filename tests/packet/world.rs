@@ -256,7 +256,7 @@ impl World {
             },
             mtu: 1450,
             flags,
-            policy: 0,
+            ..TaskInterface::default()
         };
         self.put(map::TASK_INTERFACES, ifindex, port);
     }

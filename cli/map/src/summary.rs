@@ -133,7 +133,7 @@ pub struct Summary {
     pub p99: String,
     /// Payload bytes per second in both directions.
     pub throughput: String,
-    /// The failure counts by kind, such as `denied: 3, reset: 1`. Empty if nothing failed.
+    /// The counts of failures and delays, such as `denied: 3, held: 1`. Empty if there were none.
     pub problems: String,
 }
 
@@ -149,6 +149,7 @@ impl Summary {
             (if is_lookup(edge) { "no such name" } else { "refused" }, traffic.refused),
             ("unanswered", traffic.unanswered),
             ("reset", traffic.reset),
+            ("held", traffic.held),
         ];
         if let Some(it) = requests {
             problems.extend(class_statuses(it, 5));

@@ -116,6 +116,7 @@ pub async fn explain(args: &ExplainArgs, client: &Client, output: &mut Output) -
                 match (passed, fix.is_empty()) {
                     (true, true) => "ok",
                     (true, false) => "note",
+                    (false, _) if check == ConnectionCheck::HOLD => "HELD",
                     (false, _) => "FAILED",
                 }
             )))?;

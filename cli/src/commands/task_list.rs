@@ -130,7 +130,7 @@ impl Names {
 }
 
 /// Builds the task table, sorted by service and slot. Within a slot, the newest task comes first.
-fn listing(mut tasks: Vec<Task>, names: &Names, style: Style, now: Timestamp) -> Listing {
+fn listing(mut tasks: Vec<Task>, names: &Names, style: Style, now: Timestamp) -> Listing<'static> {
     tasks.sort_by(|one, other| {
         let slots = natural_order(&names.slot(one), &names.slot(other));
         slots.then_with(|| created(other).cmp(&created(one)))

@@ -38,6 +38,7 @@ const FIELDS: &[(&str, &str)] = &[
     ("Count", "BACKENDS"),
     ("Backends", "BACKEND ADDRESSES"),
     ("ProxiedPorts", "PROXIED PORTS"),
+    ("State", "STATE"),
 ];
 
 /// Runs the selected subcommand.
@@ -68,12 +69,11 @@ fn list(mut vips: Vec<Vip>, args: &ListArgs, output: &mut Output) -> Result<(), 
             .then_with(|| natural_order(&one.frontend(), &other.frontend()))
     });
     let rows = vips.iter().map(|vip| row(vip, args.no_trunc)).collect();
-    let columns: &[&str] = if vips.iter().all(|vip| vip.proxied_ports.is_empty()) {
-        &["Service", "Address", "Network", "Count", "Backends"]
-    } else {
-        &["Service", "Address", "Network", "ProxiedPorts", "Count", "Backends"]
-    };
-    Listing { fields: FIELDS, columns, rows }.show(args, output)
+    let mut columns = vec!["Service", "Address", "Network"];
+    columns.extend(vips.iter().any(|vip| !vip.proxied_ports.is_empty()).then_some("ProxiedPorts"));
+    columns.extend(vips.iter().any(|vip| outage(vip).is_some()).then_some("State"));
+    columns.extend(["Count", "Backends"]);
+    Listing { fields: FIELDS, columns: &columns, rows }.show(args, output)
 }
 
 fn row(vip: &Vip, no_trunc: bool) -> Row {
@@ -93,8 +93,17 @@ fn row(vip: &Vip, no_trunc: bool) -> Row {
             vip.backends.len().to_string(),
             if no_trunc { backends } else { ellipsis(&backends, 60) },
             vip.proxied_ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", "),
+            outage(vip).unwrap_or_else(|| "forwarding".to_owned()),
         ],
     )
+}
+
+/// Describes what happens to new connections, unless they are simply forwarded.
+fn outage(vip: &Vip) -> Option<String> {
+    match vip.hold_seconds {
+        0 => vip.backends.is_empty().then(|| "refusing".to_owned()),
+        seconds => Some(format!("holding ({seconds}s left)")),
+    }
 }
 
 fn backend_address(backend: &Backend) -> String {
@@ -179,9 +188,9 @@ mod tests {
         let text = captured(|output| list(vips(), &ListArgs::default(), output));
         assert_eq!(
             text,
-            "SERVICE   ADDRESS      NETWORK   BACKENDS   BACKEND ADDRESSES\n\
-             api       10.0.1.2     back      0          \n\
-             web       *:8080/tcp   ingress   2          10.0.0.3, 10.0.0.4@n2\n"
+            "SERVICE   ADDRESS      NETWORK   STATE        BACKENDS   BACKEND ADDRESSES\n\
+             api       10.0.1.2     back      refusing     0          \n\
+             web       *:8080/tcp   ingress   forwarding   2          10.0.0.3, 10.0.0.4@n2\n"
         );
     }
 

@@ -59,12 +59,12 @@ impl ListArgs {
 }
 
 /// The rows of a list command, with the field and column definitions needed to print them.
-pub struct Listing {
+pub struct Listing<'a> {
     /// The fields of a row. Each pair holds the field's name in `--format` templates and its column heading. `--quiet`
     /// prints only the first field.
     pub fields: &'static [(&'static str, &'static str)],
     /// The names of the fields in the default table.
-    pub columns: &'static [&'static str],
+    pub columns: &'a [&'static str],
     pub rows: Vec<Row>,
 }
 
@@ -104,7 +104,7 @@ impl Row {
     }
 }
 
-impl Listing {
+impl Listing<'_> {
     /// Prints the list in the format selected by `--quiet` and `--format`.
     pub fn show(self, args: &ListArgs, output: &mut Output) -> Result<(), CliError> {
         match args.format.as_deref() {

@@ -12,6 +12,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use imbl::OrdMap;
 use ipnet::IpNet;
@@ -27,7 +28,7 @@ use crate::balancing::{Balancing, Canary};
 use crate::content::{ContentView, Data};
 use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
 use crate::label::DEFAULT_WEIGHT;
-use crate::object::{CertificateView, EndpointId, Task, Vni};
+use crate::object::{CertificateView, EndpointId, Expectation, Task, Vni};
 use crate::port::{Port, Protocol, PublishMode};
 use crate::spec::Role;
 
@@ -285,13 +286,15 @@ pub struct EndpointView {
     /// The service's `spec_version` when the task was created.
     #[n(10)]
     pub spec_version: u64,
-    /// Whether the endpoint is inactive only because of a failed health check with retries left, or within
-    /// `mesh.start-grace`. Load balancers and DNS use such endpoints if the service has no active one.
+    /// Whether the endpoint is inactive only because of a failed health check with retries left, or because its
+    /// program is still starting. Load balancers and DNS use such endpoints if the service has no active one.
     #[cbor(n(11), skip_if = "mesh_encoding::is_default")]
     pub is_failing: bool,
     /// Whether this is the ingress or gateway endpoint of a task that is also attached to an encrypted network.
     #[cbor(n(12), skip_if = "mesh_encoding::is_default")]
     pub is_encrypted: bool,
+    #[n(13)]
+    pub expectation: Expectation,
 }
 
 impl EndpointView {
@@ -338,9 +341,12 @@ pub struct ServiceView {
     pub routing: Arc<mesh_route::Routing>,
     #[cbor(n(11), skip_if = "mesh_encoding::is_default")]
     pub requests: mesh_route::RequestOptions,
-    /// The service's complete inbound policy, if it has proxied ports. A node keeps denied callers from its proxy.
+    /// The service's complete inbound policy, if it has a VIP. A node neither holds nor proxies a denied caller.
     #[cbor(n(12), skip_if = "mesh_encoding::is_default")]
     pub callers: Option<Policy>,
+    /// See [`HOLD`](crate::label::HOLD).
+    #[n(13)]
+    pub hold: Duration,
 }
 
 /// A published port of a service, as sent to nodes.

@@ -248,9 +248,7 @@ impl Dispatcher {
             updates.entry(node).or_default().role_spec = Some(node_view::role_spec(entry.after, node));
         }
         if crate::policy::default_mode(entry.before) != crate::policy::default_mode(entry.after) {
-            for service in
-                entry.after.services().filter(|it| node_view::is_global(it) || it.spec.uses_request_proxy())
-            {
+            for service in entry.after.services() {
                 self.queue_service(
                     entry,
                     updates,

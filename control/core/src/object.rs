@@ -6,6 +6,7 @@ mod local_data;
 mod network;
 mod node;
 mod release;
+mod succession;
 mod task_state;
 mod volume;
 mod volume_set;
@@ -35,6 +36,7 @@ pub use local_data::{AnonymousVolumes, DirectoryPin, LocalData};
 pub use network::{GATEWAY_NETWORK, Network, TaskEndpoint};
 pub use node::{ManagerStatus, Node, NodeDescription, NodeState, NodeStatus};
 pub use release::Release;
+pub use succession::{Expectation, LISTENING_MAX, Startup, Succession};
 pub use task_state::{ContainerStatus, Health, TaskDeparture, TaskState, TaskStatus};
 pub(crate) use volume::VOLUME_NAME_MAX;
 pub use volume::{CopyState, ScopeOrigin, Stamp, StampAction, StampError, Volume, VolumeCopy, VolumeReport};
@@ -373,6 +375,9 @@ pub struct Task {
     /// The anonymous volumes that the task mounts instead of new ones, if it is assigned to their node.
     #[n(21)]
     pub inherited: Option<AnonymousVolumes>,
+    /// The expectations that follow from the task that this one replaces, or `None` for a replica's first start.
+    #[n(22)]
+    pub succession: Option<Box<Succession>>,
 }
 
 impl Task {
@@ -408,6 +413,7 @@ impl Task {
             volumes: Vec::new(),
             stamps: BTreeMap::new(),
             inherited: None,
+            succession: None,
         };
         Self { volumes: template::volume_names(&task), ..task }
     }
@@ -452,17 +458,16 @@ impl Task {
             && self.status.container.as_ref().is_some_and(|it| it.health == Health::Failing && it.pid != 0)
     }
 
-    /// Returns whether the task is not healthy, but receives connections if its service has no healthy task.
+    /// Returns whether the task is not ready, but receives connections if its service has no ready task.
     pub fn is_last_resort(&self) -> bool {
+        let may_serve = |it: &ContainerStatus| {
+            matches!(it.startup, Startup::Awaiting(_))
+                || (it.health == Health::Starting && self.spec.container.label_values().start_grace.is_some())
+        };
         self.is_failing()
             || (self.status.state == TaskState::Starting
                 && self.desired_state == TaskState::Running
-                && self
-                    .status
-                    .container
-                    .as_ref()
-                    .is_some_and(|it| it.health == Health::Starting && it.pid != 0)
-                && self.spec.container.label_values().start_grace.is_some())
+                && self.status.container.as_ref().is_some_and(|it| it.pid != 0 && may_serve(it)))
     }
 
     /// Returns whether the task belongs to a job that must never run twice, such as a database migration.

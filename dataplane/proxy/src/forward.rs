@@ -5,6 +5,7 @@ mod caller;
 pub(crate) mod grpc;
 pub(crate) mod headers;
 mod health;
+mod hold;
 mod members;
 mod meter;
 mod pool;
@@ -31,6 +32,7 @@ use mesh_traffic::GrpcStatus;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until};
 
+use self::balance::ATTEMPTS_MAX;
 pub(crate) use self::balance::Balancer;
 pub(crate) use self::caller::{Alias, Caller, Client};
 use self::health::Outcome;
@@ -113,6 +115,8 @@ pub(crate) struct Target<'a> {
     /// Whether an HTTP/1 connection closes after any request with a body. A task that ignores a body would read it as a
     /// further request, to which no access rule was applied.
     pub isolates_body: bool,
+    /// Whether the request waits during a [hold](Upstream::hold_until).
+    pub may_wait: bool,
 }
 
 impl<'a> Target<'a> {
@@ -125,6 +129,7 @@ impl<'a> Target<'a> {
             client,
             sticky: None,
             isolates_body: false,
+            may_wait: true,
         }
     }
 
@@ -191,8 +196,19 @@ async fn try_tasks(
     let is_opted_in = matches!(retry, Retry::Paths(paths) if is_listed(paths, head.uri.path()));
     let mut is_repeatable = is_opted_in || (*retry != Retry::Never && head.method.is_idempotent());
     let is_other_version = target.uses_http2(head) != (target.protocol == BackendProtocol::H2c);
-    let (mut attempt, mut tried) = (balancer.attempt(target, &[], None).ok_or(Error::NoTask)?, Vec::new());
+    let mut waiter = balancer.hold.waiter(target);
+    let mut tried = Vec::new();
+    let mut next = balancer.attempt(target, &[], None);
     loop {
+        let is_late = next.is_none() || !tried.is_empty();
+        let attempt = match next.take() {
+            Some(attempt) => attempt,
+            None => balancer.attempt_after_wait(target, &mut waiter, record).await?,
+        };
+        if let Some(deadline) = record.deadline.filter(|_| is_late) {
+            grpc::set_timeout(&mut head.headers, deadline - Instant::now());
+        }
+        let was_held = waiter.is_held();
         let task = Arc::clone(&attempt.task);
         record.begin(attempt);
         let result = task.exchange(target, head, upload, is_repeatable).await;
@@ -200,6 +216,7 @@ async fn try_tasks(
         let is_safe = match &result {
             Ok((response, _)) if headers::is_unsupported(response, head) => return Err(Error::Unsupported),
             Ok((response, lease)) => {
+                waiter.release_others();
                 if is_other_version {
                     lock(&balancer.dual_ports).insert(target.port);
                 }
@@ -209,6 +226,10 @@ async fn try_tasks(
                 record.learn_method(response.headers());
                 record.respond(response);
                 is_opted_in && record.outcome() == Outcome::Unavailable && take(&mut is_repeatable)
+            }
+            Err(Error::Connect(_)) if (was_held || waiter.is_held()) && upload.rewind() => {
+                record.withdraw();
+                continue;
             }
             Err(error) => {
                 if matches!(error, Error::Upload(_))
@@ -225,12 +246,10 @@ async fn try_tasks(
             return result;
         }
         tried.push(task.id);
-        match balancer.attempt(target, &tried, result.as_ref().err()).filter(|_| upload.rewind()) {
-            Some(next) => attempt = next,
-            None => return result,
-        }
-        if let Some(deadline) = record.deadline {
-            grpc::set_timeout(&mut head.headers, deadline - Instant::now());
+        next = balancer.attempt(target, &tried, result.as_ref().err());
+        let waits = result.is_err() && tried.len() < ATTEMPTS_MAX && waiter.is_held();
+        if (next.is_none() && !waits) || !upload.rewind() {
+            return result;
         }
     }
 }
@@ -241,22 +260,33 @@ pub(crate) async fn connect(
     target: Target<'_>,
     record: &mut Record,
 ) -> Option<(TcpStream, Arc<Task>)> {
-    let (mut tried, mut cause) = (Vec::new(), None);
-    while let Some(attempt) = balancer.attempt(target, &tried, cause.as_ref()) {
+    let mut waiter = balancer.hold.waiter(target);
+    let mut tried = Vec::new();
+    let mut next = balancer.attempt(target, &[], None);
+    loop {
+        let attempt = match next.take() {
+            Some(attempt) => Ok(attempt),
+            None => balancer.attempt_after_wait(target, &mut waiter, record).await,
+        };
+        let attempt = attempt.inspect_err(|error| record.fail(error)).ok()?;
+        let was_held = waiter.is_held();
         let task = Arc::clone(&attempt.task);
         record.begin(attempt);
-        match task.connect(target).await {
+        match task.connect(target).await.map_err(Error::from) {
             Ok(stream) => {
+                waiter.release_others();
                 record.judge(Outcome::Success);
                 record.conclude(|counts| counts.opened += 1);
                 return Some((stream, task));
             }
-            Err(error) => record.fail(cause.insert(error.into())),
+            Err(_) if was_held || waiter.is_held() => record.withdraw(),
+            Err(error) => {
+                record.fail(&error);
+                tried.push(task.id);
+                next = Some(balancer.attempt(target, &tried, Some(&error))?);
+            }
         }
-        tried.push(task.id);
     }
-    record.fail(&Error::NoTask);
-    None
 }
 
 /// Reduces an address to 32 bits. An IPv6 address counts as its /64 prefix, because hosts rotate the rest (RFC 8981).

@@ -32,7 +32,7 @@ use self::half_close::HalfClosable;
 use self::protocol::Update;
 use crate::forward::{Profile, Record, Subscription, Target, headers};
 use crate::lock;
-use crate::report::{Edge, Measurements, Query};
+use crate::report::{Edge, Measurements, Query, Source};
 use crate::serve::clients::ConnectionPermit;
 use crate::serve::exchange::{Download, Exchange};
 use crate::serve::response::Response;
@@ -146,6 +146,8 @@ impl Connection {
         let target = Target {
             protocol: if is_grpc { BackendProtocol::H2c } else { BackendProtocol::Http },
             alias: Some(outbound),
+            // A starting task that calls its own service would wait for itself.
+            may_wait: !matches!(&edge.source, Source::Service(caller) if *caller == edge.service),
             ..Target::new(self.permit.caller(), (*address).into(), edge.port)
         };
         let response = async {

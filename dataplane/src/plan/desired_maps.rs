@@ -42,8 +42,10 @@ pub struct DesiredFrontend {
     pub owners: Vec<EndpointId>,
     /// Load-balancing flags of this VIP or published port. They are defined in [`mesh_abi::balancing`].
     pub flags: u16,
-    /// ID of the network policy that restricts the clients of a published port, or 0.
+    /// ID of the network policy that restricts the clients of a published port or the callers of a held VIP, or 0.
     pub policy: u64,
+    /// See [`mesh_abi::net::Frontend::hold_until`].
+    pub hold_until: u64,
 }
 
 /// Desired contents of the BPF maps.
@@ -134,7 +136,7 @@ impl DesiredMaps {
                 }
                 | if endpoint.encrypted { ENCRYPTED } else { 0 }
                 | publishing.get(id).map_or(0, |service| Endpoint::publishes(*service));
-            maps.endpoint(state, interfaces, (*id, flags), endpoint);
+            maps.endpoint(state, interfaces, services, (*id, flags), endpoint);
         }
         maps.entries.extend(kept_addresses::entries(state, services));
         for (key, service, backends) in kept_addresses::frontends(state, services) {
@@ -145,6 +147,10 @@ impl DesiredMaps {
             let mut frontend =
                 maps.frontend(state, &vip.backends, services.number(&vip.service), vip.balancing);
             frontend.flags |= if vip.proxied.is_some() { balancing::PROXIED } else { 0 };
+            if let Some(hold) = &vip.hold {
+                frontend.hold_until = hold.until;
+                frontend.policy = hold.policy.as_ref().map_or(0, |policy| policy.id);
+            }
             maps.frontends.insert(FrontendKey::Vip(vip.vni, address), frontend);
         }
         let IpAddr::V4(address) = state.node.number() else { return maps };
@@ -161,6 +167,7 @@ impl DesiredMaps {
                 target_port: port.target.get(),
                 owners: owners(state, port),
                 policy: port.policy.as_ref().map_or(0, |policy| policy.id),
+                hold_until: port.hold_until.unwrap_or(0),
                 ..frontend
             };
             maps.frontends
@@ -242,6 +249,7 @@ impl DesiredMaps {
         &mut self,
         state: &DesiredState,
         interfaces: &HostInterfaces,
+        services: &ServiceNumbers,
         (id, flags): (EndpointId, u32),
         endpoint: &desired::Endpoint,
     ) {
@@ -267,14 +275,21 @@ impl DesiredMaps {
                     return;
                 }
                 entry.policy = local.policy.as_ref().map_or(0, |policy| policy.id);
-                self.task_interface(&entry, local, network);
+                let service = endpoint.service.as_ref().map_or(0, |name| services.number(name));
+                self.task_interface(&entry, service, local, network);
             }
         }
         self.entries.insert(MapKey::Endpoint(endpoint.vni, address), MapValue::Endpoint(entry));
         self.entries.insert(MapKey::EndpointById(id), MapValue::Endpoint(entry));
     }
 
-    fn task_interface(&mut self, endpoint: &Endpoint, local: &LocalEndpoint, network: &Network) {
+    fn task_interface(
+        &mut self,
+        endpoint: &Endpoint,
+        service: u32,
+        local: &LocalEndpoint,
+        network: &Network,
+    ) {
         let IpAddr::V4(gateway) = network.gateway else { return };
         let IpAddr::V4(mask) = network.subnet.netmask() else { return };
         let interface = TaskInterface {
@@ -287,6 +302,8 @@ impl DesiredMaps {
             mtu: network.mtu.into(),
             flags: if network.internal { 0 } else { EGRESS } | endpoint.flags & ENCRYPTED,
             policy: endpoint.policy,
+            service,
+            reserved: 0,
         };
         self.entries.insert(MapKey::TaskInterface(endpoint.ifindex), MapValue::TaskInterface(interface));
         if let Some(client) = local.dns_client {
@@ -313,6 +330,7 @@ impl DesiredMaps {
             owners: Vec::new(),
             flags: flags(balancing),
             policy: 0,
+            hold_until: 0,
         }
     }
 }

@@ -114,6 +114,9 @@ impl fmt::Display for MapOperation {
                 if entry.flags != 0 {
                     write!(f, " flags {}", entry.flags)?;
                 }
+                if entry.hold_until != 0 {
+                    write!(f, " hold-until {}", entry.hold_until)?;
+                }
                 if entry.target_port == Be16::ZERO {
                     Ok(())
                 } else {

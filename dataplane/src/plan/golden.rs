@@ -283,6 +283,7 @@ fn diff_of_desired_states_omits_unchanged_services() {
         service: "db".to_owned(),
         backends: [3].into(),
         proxied: None,
+        hold: None,
         ..old.vips[0]
     });
     let super::Change { before, after } = super::Change::between(&old, &new, std::iter::empty()).unwrap();

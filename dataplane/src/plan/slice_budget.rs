@@ -86,6 +86,7 @@ mod tests {
             owners: Vec::new(),
             flags: HASH,
             policy: 0,
+            hold_until: 0,
         };
         let mut budget = SliceBudget { backends: 100, tables: table_len(2) };
         let granted = budget.grant(wanted);

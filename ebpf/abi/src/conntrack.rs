@@ -89,7 +89,8 @@ shared! {
         pub number: u32,
         /// Creation time of the flow, in `CLOCK_MONOTONIC` seconds.
         pub created: u32,
-        /// For an egress flow, the verdict of network policy for the first packet ([`crate::policy`]). Otherwise 0.
+        /// For an egress flow, the verdict of network policy for the first packet ([`crate::policy`]). For a
+        /// load-balanced flow, [`HELD`] or 0.
         pub rule: u32,
         /// Endpoint ID of the task that opened the flow, or 0 if it is unknown or not a task.
         pub opener: u32,
@@ -402,6 +403,9 @@ pub const STRAY_REPLY: u8 = 32;
 pub const INBOUND: u8 = 64;
 /// Bit of [`Flow::flags`]: the responder has answered the SYN with an RST.
 pub const REFUSED: u8 = 128;
+
+/// Value of [`Flow::rule`]: the flow was opened during a hold, so its client must not see a refusal.
+pub const HELD: u32 = 1;
 
 /// Bit of [`Flow::answered`]: the connection has been counted as [`crate::edge::Counter::FailedConnections`].
 pub const HAS_FAILED: u32 = 1 << 31;

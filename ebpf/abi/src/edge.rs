@@ -54,7 +54,7 @@ shared! {
     }
 
     /// Value of [`crate::map::EDGES`]. All counters only increase.
-    pub struct EdgeCounters: 1552 {
+    pub struct EdgeCounters: 1560 {
         /// The counters, indexed by [`Counter`].
         pub counts: [u64; COUNTERS],
         /// Number of HTTP responses by time to first byte, indexed by [`latency_bucket`].
@@ -126,6 +126,8 @@ pub enum Counter {
     FailedConnections,
     /// Sum of the times in [`EdgeCounters::latency`], in microseconds.
     LatencyMicros,
+    /// SYN segments, datagrams and proxied requests that were held for a replacement task. They are not failures.
+    Held,
     /// HTTP/1 responses with the status 101. The next four indices count 2xx, 3xx, 4xx and 5xx responses.
     Status,
 }

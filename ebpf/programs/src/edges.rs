@@ -392,6 +392,17 @@ fn elapsed(start: u32) -> u32 {
     microseconds().wrapping_sub(start).cast_signed().max(0).cast_unsigned()
 }
 
+/// Counts a held connection attempt that its backend has refused.
+#[inline(always)]
+pub fn count_held(key: &FlowKey, flow: &Shared<Flow>) {
+    if let Ok(scratch) = scratch::get()
+        && is_enabled()
+        && identify(&scratch.observed, key, flow).is_some()
+    {
+        add_to_edge(&scratch.observed, false, Counter::Held, 1);
+    }
+}
+
 /// Counts a SYN or datagram that is rejected for `reason`. Call this before the packet is turned into an error reply.
 #[inline(always)]
 pub fn count_rejected(header: &Header, reason: DropReason) {
@@ -412,6 +423,8 @@ extern "C" fn observe_rejection(header: *const Header, reason: u32) -> i32 {
         Counter::Denied
     } else if is(NoBackend) || is(NoEndpoint) || is(NoRoute) || is(NoSourcePort) || is(PublishedOnly) {
         Counter::Refused
+    } else if is(DropReason::Held) {
+        Counter::Held
     } else {
         return 1;
     };

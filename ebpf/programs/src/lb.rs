@@ -2,6 +2,7 @@
 
 pub mod backend_choice;
 pub mod hashed;
+pub mod hold;
 pub mod host_reply;
 pub mod ingress_reply;
 pub mod kept_addresses;

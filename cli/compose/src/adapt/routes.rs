@@ -1,6 +1,6 @@
-//! Accepts the labels of routes and requests under `labels`, where users of other proxies put them.
+//! Accepts the labels of routes, requests and holds under `labels`, where users of other proxies put them.
 
-use mesh_api::label::{Declared, PROTOCOL, RETRY, Routes, TIMEOUT, route_option};
+use mesh_api::label::{Declared, HOLD, PROTOCOL, RETRY, Routes, TIMEOUT, route_option};
 
 use crate::ComposeError;
 use crate::model::Service;
@@ -10,7 +10,7 @@ pub fn adapt(service: &mut Service) -> Result<(), ComposeError> {
     let is_moved = |key: &str| {
         Routes::declaration(key).is_some()
             || route_option(key).is_some()
-            || [PROTOCOL, RETRY, TIMEOUT].contains(&key)
+            || [HOLD, PROTOCOL, RETRY, TIMEOUT].contains(&key)
     };
     for (key, value) in service.labels.extract_if(.., |key, _| is_moved(key)) {
         if service.deploy.labels.insert(key.clone(), value.clone()).is_some_and(|other| other != value) {

@@ -68,7 +68,12 @@ pub async fn run(args: &LsArgs, client: &Client, output: &mut Output) -> Result<
         .show(&args.list, output)
 }
 
-fn listing(mut nodes: Vec<Node>, paths: &[PeerPath], own: &str, cluster_tls: Option<&TlsInfo>) -> Listing {
+fn listing(
+    mut nodes: Vec<Node>,
+    paths: &[PeerPath],
+    own: &str,
+    cluster_tls: Option<&TlsInfo>,
+) -> Listing<'static> {
     nodes.sort_by(|one, other| {
         let names = natural_order(&one.description.hostname, &other.description.hostname);
         names.then_with(|| one.id.cmp(&other.id))

@@ -46,7 +46,7 @@ pub fn list_services(services: Vec<Service>, args: &ListArgs, output: &mut Outpu
     listing(services, args.no_trunc).show(args, output)
 }
 
-fn listing(services: Vec<Service>, no_trunc: bool) -> Listing {
+fn listing(services: Vec<Service>, no_trunc: bool) -> Listing<'static> {
     let count =
         if services.iter().any(|it| it.schedule_status.is_some()) { FIELDS.len() } else { DOCKER_FIELDS };
     let fields = &FIELDS[..count];

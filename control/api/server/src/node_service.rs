@@ -340,6 +340,10 @@ impl Node for NodeService {
         document(&self.observe.backend.policy_counts().await?)
     }
 
+    async fn hold(&self, request: Request<Document>) -> Reply<Document> {
+        document(&self.observe.backend.hold_seconds(decode(request.get_ref())?).await?)
+    }
+
     async fn check_connection(&self, request: Request<CheckConnectionRequest>) -> Reply<Document> {
         let CheckConnectionRequest { container, connection } = request.into_inner();
         let (_, task) = find(&self.docker, &container).await?;

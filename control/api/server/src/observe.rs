@@ -61,6 +61,9 @@ pub trait ObserveBackend: Send + Sync + 'static {
     /// Returns the VIPs and published ports in this node's dataplane, with their backends.
     async fn vips(&self) -> Result<Vec<Vip>, ApiError>;
 
+    /// Returns the seconds for which this node still holds new connections to a service, or 0.
+    async fn hold_seconds(&self, query: HoldQuery) -> Result<u64, ApiError>;
+
     /// Returns the flows that this node's dataplane currently tracks and that match `query`.
     async fn flows(&self, query: FlowQuery) -> Result<Vec<Flow>, ApiError>;
 
@@ -100,4 +103,12 @@ pub(crate) struct ObserveApi {
     pub backend: Arc<dyn ObserveBackend>,
     /// A flag that becomes `true` when the server shuts down, which ends the streaming responses.
     pub closing: Receiver<bool>,
+}
+
+/// The subject of [`ObserveBackend::hold_seconds`].
+#[derive(Debug, Clone, Copy, serde::Serialize, serde::Deserialize)]
+pub struct HoldQuery {
+    pub service: mesh_core::id::ServiceId,
+    /// Whether the connections go to a port in host mode.
+    pub is_host_port: bool,
 }

@@ -180,6 +180,9 @@ pub struct EdgeTraffic {
     pub refused: u64,
     /// Number of connection attempts that got no reply, counted each time the caller repeated its SYN.
     pub unanswered: u64,
+    /// Number of SYN segments, datagrams and proxied requests that were held for a replacement task. An attempt that
+    /// outlasts the hold also counts as a failure.
+    pub held: u64,
     /// Number of connection attempts, datagrams and DNS queries that network policy denied.
     pub denied: u64,
     /// Number of established connections that the target reset.

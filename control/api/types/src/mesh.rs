@@ -49,6 +49,9 @@ pub struct Vip {
     /// The ports of the VIP whose connections go to the request proxy while it runs.
     #[serde(skip_serializing_if = "blank")]
     pub proxied_ports: Vec<u16>,
+    /// Seconds for which new connections still wait for a replacement task, or 0 if they are not held.
+    #[serde(skip_serializing_if = "blank")]
+    pub hold_seconds: u64,
 }
 
 impl Vip {

@@ -47,7 +47,7 @@ pub struct PolicyRule {
 #[serde(rename_all = "PascalCase", default)]
 pub struct ConnectionCheck {
     /// The name of the check: `dns`, `network`, `backends`, `path`, `policy` or `listener`. A URL also has
-    /// `gateway`, `route` and `certificate`.
+    /// `gateway`, `route` and `certificate`. `hold` replaces a failed check while the connection would wait for a task.
     pub check: String,
     /// Whether the check passed.
     pub passed: bool,
@@ -57,4 +57,9 @@ pub struct ConnectionCheck {
     /// is advice about something that may still stop some clients.
     #[serde(skip_serializing_if = "blank")]
     pub fix: String,
+}
+
+impl ConnectionCheck {
+    /// The name of the check that reports a held connection.
+    pub const HOLD: &str = "hold";
 }

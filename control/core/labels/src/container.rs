@@ -81,11 +81,12 @@ crate::labels!(ContainerValues for Container {
     }
 
     /// Extends the start period of the health check to at least this time. Until its first check passes, the task
-    /// receives connections if its service has no healthy task.
+    /// receives connections if its service has no healthy task. Without a health check, this is the time that a
+    /// `start-first` replacement has to listen on its ports.
     START_GRACE = "mesh.start-grace" => start_grace: Option<Duration> {
         since: 4,
         parse: |value| duration(value.text).map(Some) => "A duration, such as `10m`",
-        default: None => "A task receives no connections until it is healthy",
+        default: None => "A task receives no connections until it is healthy, and has `10m` to listen",
         if_invalid: None => "the default",
     }
 

@@ -81,6 +81,15 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
         if_invalid: None => "the default",
     }
 
+    /// Limits how long new connections and requests wait for a replacement after the service has lost its last ready task.
+    HOLD = "mesh.hold" => hold: Duration {
+        since: 4,
+        parse: |value| time_limit(value).map(Option::unwrap_or_default)
+            => "A duration, such as `2m`, or `0` to refuse at once",
+        default: DEFAULT_HOLD => "`30s`",
+        if_invalid: DEFAULT_HOLD => "the default",
+    }
+
     /// Redirects new TCP connections for the address of a stopping or ended task to the service's other tasks.
     KEEP_ADDRESS = "mesh.keep-address" => keep_address: Option<bool> {
         since: 4,
@@ -253,6 +262,9 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
         if_invalid: false => "`enforce`",
     }
 });
+
+/// The default of [`HOLD`].
+pub const DEFAULT_HOLD: Duration = Duration::from_secs(30);
 
 /// Docker's label that holds the name of an object's stack.
 pub const STACK: &str = "com.docker.stack.namespace";

@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 use super::{AssignmentChanges, AssignmentSet, ClusterNames, PeerView};
 use crate::id::{NodeId, ServiceId};
 use crate::name::Name;
-use crate::object::{AllocatedPort, Task, TaskDeparture, TaskEndpoint, TaskState};
+use crate::object::{AllocatedPort, Succession, Task, TaskDeparture, TaskEndpoint, TaskState};
 use crate::spec::{GenericAmount, TaskSpec};
 use crate::time::Timestamp;
 
@@ -47,6 +47,8 @@ struct AgentWork<'a> {
     start_at: Timestamp,
     #[n(11)]
     departure: Option<TaskDeparture>,
+    #[n(12)]
+    succession: Option<&'a Succession>,
 }
 
 impl<'a> AgentWork<'a> {
@@ -64,6 +66,7 @@ impl<'a> AgentWork<'a> {
             generic: &task.generic,
             start_at: task.start_at,
             departure: task.departure,
+            succession: task.succession.as_deref(),
         }
     }
 }

@@ -76,6 +76,7 @@ fn sample(bits: u8) -> AssignmentSet {
     let number = u128::from(bits);
     let address: IpAddr = [192, 0, 2, bits].into();
     let endpoint = EndpointView {
+        expectation: Expectation::None,
         network: NetworkId::from_bits(1),
         address,
         node: NodeId::from_bits(1),
@@ -91,6 +92,7 @@ fn sample(bits: u8) -> AssignmentSet {
         spec_version: 1,
     };
     let service = ServiceView {
+        hold: Duration::ZERO,
         name: format!("web{bits}"),
         created: 1,
         balancing: Balancing::default(),

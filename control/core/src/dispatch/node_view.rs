@@ -318,6 +318,7 @@ pub(super) fn task_endpoints(store: &Store, task: Option<&Arc<Task>>) -> BTreeMa
         leaves: task.desired_state > TaskState::Running,
         node_is_away,
         spec_version: task.spec_version,
+        expectation: task.expectation(),
     };
     task.endpoints.iter().map(|endpoint| (endpoint.id, view(endpoint))).collect()
 }
@@ -348,7 +349,7 @@ pub(super) fn service(
     let is_public = ingress || (service.spec.uses_gateway() && is_visible(GATEWAY_NETWORK));
     let published = service.endpoint.ports.iter().filter(|_| ingress);
     let labels = service.spec.labels.parsed();
-    let is_proxied = service.spec.uses_request_proxy() && joined.clone().next().is_some();
+    let has_vip = vips.clone().next().is_some();
     let callers =
         || policy::of_service(service, policy::default_mode(store), &[Label::Allow, Label::Clients]);
     let view = ServiceView {
@@ -359,7 +360,8 @@ pub(super) fn service(
         publish_not_ready: labels.publish_not_ready,
         routing: service.spec.routing().clone(),
         requests: labels.requests(),
-        callers: is_proxied.then(callers).flatten(),
+        callers: has_vip.then(callers).flatten(),
+        hold: labels.hold,
         canary: service.rejected_canary().or_else(|| service.canary()),
         clients: clients.filter(|_| is_public).cloned(),
         vips: vips.map(|(network, address)| (*network, *address)).collect(),

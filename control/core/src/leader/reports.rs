@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::rate_limiter::RateLimiter;
 use crate::draft::Draft;
 use crate::id::{NodeId, SessionId, TaskId};
-use crate::object::{Task, TaskState, TaskStatus};
+use crate::object::{LISTENING_MAX, Task, TaskState, TaskStatus};
 use crate::store::{Change, Store};
 use crate::text::{MESSAGE_MAX, sanitize_text};
 use crate::time::Timestamp;
@@ -225,6 +225,7 @@ fn sanitize(status: &mut TaskStatus) {
     sanitize_text(&mut status.message, MESSAGE_MAX);
     sanitize_text(&mut status.err, MESSAGE_MAX);
     if let Some(container) = &mut status.container {
+        container.listening = container.listening.iter().copied().take(LISTENING_MAX).collect();
         let id = &container.container_id;
         if id.len() > CONTAINER_ID_MAX || !id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             container.container_id = String::new();

@@ -1,10 +1,11 @@
 //! The lifecycle of a task: its states, its reported status, its health and its graceful shutdown.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use minicbor::{Decode, Encode};
 
-use super::LocalData;
+use super::{LocalData, Startup};
 use crate::time::Timestamp;
 
 /// The lifecycle state of a task. States only advance, and their numeric values match Swarm's.
@@ -80,7 +81,12 @@ impl TaskStatus {
 
     /// Returns whether `err` describes a problem, as opposed to progress.
     pub fn has_error(&self) -> bool {
-        !self.err.is_empty() && self.err != Self::DOWNLOADING
+        let awaits_port = self.state == TaskState::Starting && matches!(self.startup(), Startup::Awaiting(_));
+        !self.err.is_empty() && self.err != Self::DOWNLOADING && !awaits_port
+    }
+
+    pub fn startup(&self) -> Startup {
+        self.container.as_ref().map_or(Startup::Done, |container| container.startup)
     }
 }
 
@@ -101,6 +107,11 @@ pub struct ContainerStatus {
     pub health: Health,
     #[cbor(n(4), skip_if = "mesh_encoding::is_default")]
     pub local_data: LocalData,
+    /// The TCP ports on which the task was last seen to listen, except on a loopback address. They outlast the process.
+    #[cbor(n(5), skip_if = "mesh_encoding::is_default")]
+    pub listening: BTreeSet<u16>,
+    #[cbor(n(6), skip_if = "mesh_encoding::is_default")]
+    pub startup: Startup,
 }
 
 /// The health of a task according to its health checks.

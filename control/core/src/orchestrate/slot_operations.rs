@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::restart_policy::carried_restarts;
 use super::slot::Slot;
+use super::succession;
 use super::task_facts::{bind_to_volumes, is_being_vacated, is_completion, is_lost, serving_rank};
 use super::update_status::{is_monitored_by_update, order};
 use crate::draft::{Draft, with_state};
@@ -21,7 +22,7 @@ use crate::store::Store;
 /// Default time for connections to drain from a service's last running task.
 ///
 /// This applies when a single-replica service stops its only running task, and when a service is scaled to zero. The
-/// time is long enough for short requests to finish. It is kept short because the service refuses new connections until
+/// time is long enough for short requests to finish. It is kept short because the service accepts no new connections until
 /// another task is running.
 const LAST_TASK_DRAIN: Duration = Duration::from_secs(1);
 
@@ -33,7 +34,7 @@ pub(super) fn new_task(draft: &mut Draft<'_>, service: &Service, slot: Slot) -> 
         service.spec.labels.parsed().reuse_anonymous_volumes.then(|| slot.tasks(draft.store()).pop());
     let inherited = previous.flatten().and_then(|previous| previous.bequest());
     let task = Task { node: slot.node, inherited, ..Task::new(id, service, spec, slot.number, draft.now()) };
-    bind_to_volumes(draft.store(), task)
+    bind_to_volumes(draft.store(), Task { succession: succession::of(draft, service, &task), ..task })
 }
 
 /// Returns the spec for a new task of `service`.

@@ -14,6 +14,7 @@ use super::restart::{VOLUME_RETRY, restart, start_when_due};
 use super::restart_policy;
 use super::slot::Slot;
 use super::slot_operations::{clean_up, new_task, replace, retire};
+use super::succession;
 use super::successor_version::{awaits_update, keeps_version, successor};
 use super::task_facts::{
     bound_node, ended_by_itself, is_active_on_live_node, is_lost, is_moving, lost_at, serving_rank,
@@ -77,6 +78,7 @@ pub(super) fn reconcile(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &
     match (serving, successor, tasks.last()) {
         (serving, Some(next), _) if !has_to_move(draft.store(), service, &next) => {
             start_when_due(queue, draft, slot, &next, serving.is_some());
+            succession::refresh(draft, service, next.id);
             if serving.is_some_and(|serving| competes_for_resources(&serving, &next)) {
                 queue.wait_until(draft.now().next_multiple_of(REPLICA_RETRY), slot);
             }
@@ -169,7 +171,7 @@ fn reconcile_serving(
 fn serves_for_others(store: &Store, service: &Service, task: &Task) -> bool {
     let others = || store.service_tasks(service.id).filter(|it| it.slot != task.slot && it.may_run());
     let is_starting = |other: &Arc<Task>| {
-        other.status.err.is_empty()
+        !other.status.has_error()
             && Slot::of(other).tasks(store).iter().nth_back(1).is_none_or(|it| !ended_by_itself(it))
     };
     matches!(service.spec.mode, ServiceMode::Replicated { .. })

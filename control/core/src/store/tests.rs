@@ -90,6 +90,7 @@ fn task(store: &Store, number: u128, id: u32, address: &str) -> Task {
         volumes: Vec::new(),
         stamps: [].into(),
         inherited: None,
+        succession: None,
     }
 }
 

@@ -11,6 +11,7 @@ use mesh_agent::helpers::proxy_reports;
 use mesh_agent::helpers::request_proxy::bypass_advice;
 use mesh_agent::host::image_gc::FetchedImages;
 use mesh_agent::host::node_description::hostname;
+use mesh_agent::network::facts::HoldScope;
 use mesh_agent::network::recorder::TrafficRecorder;
 use mesh_api::engine::system::MapUsage;
 use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, PeerPath, Vip};
@@ -24,7 +25,7 @@ use mesh_api_server::observe::diagnostics;
 use mesh_api_server::observe::flows::query::FlowQuery;
 use mesh_api_server::observe::flows::{node as flows, requests};
 use mesh_api_server::observe::metrics::Metrics;
-use mesh_api_server::observe::{paths, view};
+use mesh_api_server::observe::{HoldQuery, paths, view};
 use mesh_api_server::standalone::StandaloneContainers;
 use mesh_core::encryption::Stage;
 use mesh_core::engine_info::GatewayStatus;
@@ -211,6 +212,11 @@ impl ObserveBackend for Daemon {
 
     async fn vips(&self) -> Result<Vec<Vip>, ApiError> {
         Ok(view::vips(self.dataplane()?.vips(), store(self).as_ref()))
+    }
+
+    async fn hold_seconds(&self, query: HoldQuery) -> Result<u64, ApiError> {
+        let scope = if query.is_host_port { HoldScope::Node } else { HoldScope::Cluster };
+        Ok(view::hold_seconds(self.member()?.agent().hold_deadline(query.service, scope).await))
     }
 
     async fn flows(&self, query: FlowQuery) -> Result<Vec<Flow>, ApiError> {

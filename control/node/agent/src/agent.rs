@@ -5,6 +5,7 @@
 //! the node's network.
 
 mod host_shutdown;
+mod listening;
 mod operations;
 mod rendering;
 mod saving;
@@ -35,10 +36,10 @@ use self::saving::Saving;
 use crate::handle::{AgentState, Event, Inbox, Outcome};
 use crate::helpers::tunnel_health::TunnelHealth;
 use crate::network::applied_versions::AppliedVersions;
-use crate::network::facts::{LocalFacts, NodeFacts, next_dns_client};
+use crate::network::facts::{Holds, LocalFacts, NodeFacts, next_dns_client};
 use crate::network::node_network::NodeNetwork;
-use crate::network::reconciler;
 use crate::network::renderer::NetworkRenderer;
+use crate::network::{holds, reconciler};
 use crate::saved_state::SavedStateFile;
 use crate::session::outbox::Outbox;
 use crate::tasks::drain::DEREGISTRATION_TIMEOUT;
@@ -69,6 +70,7 @@ pub struct Agent {
     /// assignments change, which forces the configuration to be recomputed.
     rendered: Option<LocalFacts>,
     renderer: NetworkRenderer,
+    holds: Holds,
     /// Versions of the node's assignments whose network configuration has not been applied yet.
     versions: AppliedVersions,
     tasks: BTreeMap<TaskId, ManagedTask>,
@@ -136,6 +138,7 @@ pub async fn start<N: NodeNetwork>(
         version: 0,
         rendered: None,
         renderer: NetworkRenderer::default(),
+        holds: Holds::new(),
         versions: AppliedVersions::default(),
         tasks: BTreeMap::new(),
         unknown: BTreeMap::new(),
@@ -208,6 +211,10 @@ impl Agent {
                 if let Some(entry) = self.tasks.get_mut(&task).filter(|entry| entry.run.check().is_some()) {
                     entry.set_health(health, health_error);
                 }
+            }
+            Event::Listening { task, listening } => self.set_listening(task, listening),
+            Event::GetHold { service, scope, reply } => {
+                let _ = reply.send(holds::deadline(&self.set, &self.holds, service, scope));
             }
             Event::AwaitsImage { task } => {
                 if let Some(entry) = self.tasks.get_mut(&task).filter(|entry| entry.run.busy.is_some())
@@ -291,6 +298,7 @@ impl Agent {
             let Some(entry) = self.tasks.get_mut(id) else { continue };
             entry.run.awaits_secrets_and_configs = false;
             entry.task.endpoints.clone_from(&task.endpoints);
+            entry.task.succession.clone_from(&task.succession);
             entry.follow_withdrawal(&self.set);
             let wanted = Wanted::of(task.desired_state);
             entry.run.wanted = entry.run.wanted.max(wanted);
@@ -395,6 +403,7 @@ impl Agent {
         self.stop_tasks_for_host_shutdown();
         let ids: Vec<TaskId> = self.tasks.keys().copied().collect();
         for id in ids {
+            self.sync_port_watcher(id);
             self.advance(id);
             self.sync_health_check(id);
         }

@@ -11,6 +11,7 @@ pub mod dns_table;
 pub(crate) mod egress;
 pub mod facts;
 mod gateway_network;
+pub(crate) mod holds;
 pub mod host_network;
 mod kept_addresses;
 pub mod node_network;

@@ -9,7 +9,7 @@ use mesh_core::assignment::{
 };
 use mesh_core::balancing::Balancing;
 use mesh_core::id::{NetworkId, NodeId, ServiceId, TaskId};
-use mesh_core::object::{EndpointId, Meta, Task, TaskEndpoint, TaskState, TaskStatus, Vni};
+use mesh_core::object::{EndpointId, Expectation, Meta, Task, TaskEndpoint, TaskState, TaskStatus, Vni};
 use mesh_core::port::{Port, Protocol, PublishMode};
 use mesh_core::spec::{ContainerSpec, DnsConfig, Placement, Resources, RestartPolicy, TaskSpec};
 use mesh_core::time::Timestamp;
@@ -53,6 +53,7 @@ pub fn facts() -> LocalFacts {
         tasks: [(TaskId::from_bits(2), local())].into(),
         peers: [].into(),
         dead_tunnels: [].into(),
+        holds: [].into(),
     }
 }
 
@@ -101,6 +102,7 @@ pub fn task(id: u8, slot: u32) -> Task {
         volumes: Vec::new(),
         stamps: [].into(),
         inherited: None,
+        succession: None,
     }
 }
 
@@ -133,6 +135,7 @@ pub fn endpoint(subnet_index: u8, network: u128, id: u8, node: u128) -> (Endpoin
         node_is_away: false,
         is_failing: false,
         is_encrypted: false,
+        expectation: Expectation::None,
         active: true,
         leaves: false,
         spec_version: 1,
@@ -152,6 +155,7 @@ pub fn set() -> AssignmentSet {
         routing: Arc::default(),
         requests: mesh_route::RequestOptions::default(),
         callers: None,
+        hold: mesh_core::label::DEFAULT_HOLD,
         canary: None,
         vips: [(net(INGRESS), address(0, 250)), (net(FRONT), address(1, 250))].into(),
         aliases: [(net(INGRESS), vec![]), (net(FRONT), vec!["WWW".into()])].into(),
@@ -173,6 +177,7 @@ pub fn set() -> AssignmentSet {
         routing: Arc::default(),
         requests: mesh_route::RequestOptions::default(),
         callers: None,
+        hold: mesh_core::label::DEFAULT_HOLD,
         canary: None,
         vips: [(net(BACK), address(2, 250))].into(),
         aliases: [(net(BACK), vec![])].into(),

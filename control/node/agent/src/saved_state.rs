@@ -21,6 +21,7 @@ use minicbor::{Decode, Encode};
 use sha2::{Digest, Sha256};
 use tokio::sync::Mutex;
 
+use crate::network::facts::Holds;
 use crate::tasks::state_machine::HOST_SHUTDOWN;
 
 /// Magic bytes at the start of a state file.
@@ -50,6 +51,8 @@ pub struct SavedState {
     /// this address.
     #[n(3)]
     pub last_dns_client: Option<Ipv4Addr>,
+    #[cbor(n(4), skip_if = "mesh_encoding::is_default")]
+    pub holds: Holds,
 }
 
 impl SavedState {
@@ -179,8 +182,12 @@ impl SavedStateFile {
             let AssignmentChanges { services, service_names, endpoints, kept_addresses, .. } = &changes;
             if services.len() + service_names.len() + endpoints.len() + kept_addresses.len() <= INCREMENT_MAX
             {
-                let state =
-                    SavedState { set: AssignmentSet::default(), tasks: saved.tasks.clone(), ..*saved };
+                let state = SavedState {
+                    set: AssignmentSet::default(),
+                    tasks: saved.tasks.clone(),
+                    holds: saved.holds.clone(),
+                    ..*saved
+                };
                 return write_file(self.increment_path(), &Increment { base: base.clone(), changes, state })
                     .await
                     .map(drop);
@@ -253,6 +260,7 @@ mod tests {
             last_policy: None,
         };
         SavedState {
+            holds: Holds::new(),
             set: samples::set(),
             version: 7,
             tasks: [(entry.task.id, entry)].into(),

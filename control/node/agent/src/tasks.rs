@@ -3,6 +3,7 @@
 pub(crate) mod drain;
 pub mod image_fetcher;
 pub mod launch;
+pub mod listeners;
 pub(crate) mod managed_task;
 mod secret_files;
 pub mod state_machine;

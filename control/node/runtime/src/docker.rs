@@ -60,7 +60,7 @@ use crate::images::transfer::Receiver;
 use crate::limiter::Limiter;
 use crate::logs::{LogQuery, LogStream};
 use crate::native::cgroup::TaskCgroup;
-use crate::native::health_checks::{collect, outcome_of};
+use crate::native::health_checks::{collect, outcome_of, supervised_command};
 use crate::native::image::ImageStore;
 use crate::native::log_store::LogStore;
 use crate::native::usage;
@@ -154,8 +154,7 @@ impl DockerRuntime {
         probe: &Probe,
         limit: Duration,
     ) -> Result<ProbeOutcome, RuntimeError> {
-        let head = [gate::PROGRAM, "gate", "probe", &limit.as_millis().to_string(), "--"].map(str::to_owned);
-        let argv = head.into_iter().chain(probe.command().unwrap_or_default()).collect();
+        let argv = supervised_command(probe, limit);
         let begun = Instant::now();
         let Ok(done) = timeout(limit + EXEC_GRACE, run(&self.inner.engine, entry.container(), argv)).await
         else {

@@ -25,12 +25,13 @@ use mesh_core::port::Port;
 use mesh_core::spec::{HealthConfig, HealthTest};
 use serde::{Deserialize, Serialize};
 
-/// Default interval between health checks. The default interval, timeout, start period, start interval and number of
-/// retries are the same as in Docker.
+/// Default interval between health checks. The default interval, timeout, start period and number of retries are the
+/// same as in Docker.
 const INTERVAL: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(30);
 const START_PERIOD: Duration = Duration::ZERO;
-const START_INTERVAL: Duration = Duration::from_secs(5);
+/// Docker waits five seconds, but here connections may be waiting for the task.
+const START_INTERVAL: Duration = Duration::from_secs(1);
 const RETRIES: u32 = 3;
 
 /// Minimum health check interval that an image can set, so that an image cannot overload the node. A service's spec can
@@ -85,7 +86,7 @@ pub struct HealthCheck {
     /// Grace period after the task starts. Failed checks do not count during this period, unless a check has already
     /// passed.
     pub start_period: Duration,
-    /// Interval between checks during the start period, until the first success.
+    /// Interval between checks until the first success.
     pub start_interval: Duration,
     /// Number of consecutive failures that make the task unhealthy.
     pub retries: u32,

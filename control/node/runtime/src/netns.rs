@@ -4,11 +4,13 @@
 //! before the task's program starts. Functions identify a namespace by the path of such a mount, or by
 //! `/proc/PID/ns/net`.
 
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::thread;
 
+use mesh_core::label::DEFAULT_HOLD;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{NSFS_MAGIC, statfs};
@@ -17,12 +19,25 @@ use tokio::sync::oneshot;
 use crate::error::RuntimeError;
 use crate::files;
 use crate::syscalls;
+use crate::task::TaskLaunch;
 
 /// The sysctls that Docker sets in a container's namespace. They let unprivileged users bind low ports and use ping.
 const SYSCTLS: [(&str, &str); 2] = [
     ("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"),
     ("/proc/sys/net/ipv4/ping_group_range", "0 2147483647"),
 ];
+
+/// The sysctl for the number of SYN retransmissions before their interval begins to double (ip-sysctl.rst, Linux 6.5).
+const SYN_LINEAR_TIMEOUTS: &str = "net.ipv4.tcp_syn_linear_timeouts";
+
+/// Returns the sysctls of a task. Unless the task chooses otherwise, it repeats a SYN every second for the length of the
+/// default hold, so that it connects soon after a restarted service listens.
+pub(crate) fn sysctls(launch: &TaskLaunch) -> HashMap<String, String> {
+    let owns_namespace = !launch.options.host_network && launch.standalone.is_none();
+    let default =
+        owns_namespace.then(|| (SYN_LINEAR_TIMEOUTS.to_owned(), DEFAULT_HOLD.as_secs().to_string()));
+    default.into_iter().chain(launch.options.sysctls.clone()).collect()
+}
 
 /// Runs `work` in the namespace at `netns`. It uses a new thread, so that no other code runs in a task's namespace.
 ///

@@ -32,8 +32,13 @@ pub struct Listener {
 /// Returns the listening TCP sockets and the unconnected UDP sockets in the calling thread's network namespace. This
 /// call blocks.
 pub fn listeners() -> Vec<Listener> {
+    [Protocol::Tcp, Protocol::Udp].into_iter().flat_map(listeners_of).collect()
+}
+
+/// Returns the [`listeners`] of one protocol.
+pub fn listeners_of(protocol: Protocol) -> Vec<Listener> {
     // If the sock_diag(7) query fails, fall back to `/proc/net`, which is slower because it lists every connection.
-    sock_diag::listeners().unwrap_or_else(|_| proc_net::listeners())
+    sock_diag::listeners(protocol).unwrap_or_else(|_| proc_net::listeners(protocol))
 }
 
 /// Returns the inodes of the sockets that a process has open, or an empty set if they cannot be read. This call blocks.
@@ -56,7 +61,7 @@ mod tests {
         let is_there = |listener: &Listener| {
             (listener.protocol, listener.address, listener.port) == (protocol, at.ip(), at.port())
         };
-        [sock_diag::listeners().unwrap(), proc_net::listeners()]
+        [sock_diag::listeners(protocol).unwrap(), proc_net::listeners(protocol)]
             .map(|all| all.into_iter().filter(is_there).collect())
     }
 

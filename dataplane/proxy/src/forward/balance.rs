@@ -10,13 +10,14 @@ use tokio::time::Instant;
 use tower::retry::budget::{Budget as _, TpsBudget};
 
 use super::health::Outcome;
+use super::hold::{Hold, Waiter};
 use super::members::{Demand, Members};
 use super::pool::Task;
-use super::{Error, Target, Upstream};
+use super::{Error, Record, Target, Upstream};
 use crate::lock;
 
 /// Maximum number of attempts for one request.
-const ATTEMPTS_MAX: usize = 3;
+pub(super) const ATTEMPTS_MAX: usize = 3;
 /// The period over which retries are limited to [`RETRY_RATIO`] of the requests plus [`RETRIES_PER_SECOND`].
 const BUDGET_PERIOD: Duration = Duration::from_secs(10);
 const RETRY_RATIO: f32 = 0.2;
@@ -31,12 +32,19 @@ pub(crate) struct Balancer {
     pub options: ArcSwap<RequestOptions>,
     /// The ports on which any task has responded in the other HTTP version than the configured one.
     pub(super) dual_ports: Mutex<HashSet<u16>>,
+    pub(super) hold: Hold,
 }
 
 impl Default for Balancer {
     fn default() -> Self {
         let budget = TpsBudget::new(BUDGET_PERIOD, RETRIES_PER_SECOND, RETRY_RATIO).into();
-        Self { members: Mutex::default(), budget, options: ArcSwap::default(), dual_ports: Mutex::default() }
+        Self {
+            members: Mutex::default(),
+            budget,
+            options: ArcSwap::default(),
+            dual_ports: Mutex::default(),
+            hold: Hold::default(),
+        }
     }
 }
 
@@ -47,12 +55,31 @@ impl Balancer {
     }
 
     pub fn update(&self, upstream: Upstream) {
-        lock(&self.members).update(&upstream, Instant::now());
+        // The lock covers both changes, so that a request finds either a task or the hold.
+        let mut members = lock(&self.members);
+        self.hold.set(upstream.hold_until);
+        members.update(&upstream, Instant::now());
         self.options.store(upstream.requests.into());
     }
 
     pub fn close_idle_connections(&self) {
         lock(&self.members).tasks().for_each(|task| task.close_idle_connections());
+    }
+
+    /// Starts an attempt for a request that has found no task that listens. Fails unless a task appears during a hold.
+    pub(super) async fn attempt_after_wait(
+        self: &Arc<Self>,
+        target: Target<'_>,
+        waiter: &mut Waiter<'_>,
+        record: &mut Record,
+    ) -> Result<Attempt, Error> {
+        loop {
+            let has_waited = Box::pin(waiter.wait(record)).await?;
+            match self.attempt(target, &[], None) {
+                None if has_waited => {}
+                attempt => return attempt.ok_or(Error::NoTask),
+            }
+        }
     }
 
     /// Starts an attempt, unless no task is left or the request may not be retried again. `cause` is the error of the

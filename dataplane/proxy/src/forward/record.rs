@@ -81,6 +81,8 @@ pub(crate) struct Record {
     task: Option<Arc<str>>,
     retries: u8,
     is_counted: bool,
+    /// Whether the request has waited for a replacement task.
+    is_held: bool,
     /// The status of the latest attempt, and the time to its headers.
     response: Option<(StatusCode, Duration)>,
     grpc: Option<GrpcStatus>,
@@ -121,6 +123,7 @@ impl Record {
             task: None,
             retries: 0,
             is_counted: false,
+            is_held: false,
             response: None,
             grpc: None,
             response_bytes: 0,
@@ -155,11 +158,25 @@ impl Record {
         if self.task.replace(Arc::clone(&attempt.task.name)).is_some() {
             self.retries += 1;
             self.count(|counts| counts.retries += 1);
-        } else if let Some(meter) = &self.meter {
+        } else if let Some(meter) = self.meter.as_ref().filter(|_| !self.is_counted) {
             self.key.task = Some((Arc::clone(&attempt.task.name), attempt.task.version));
             lock(&meter.pending).insert(self.id, (self.key.clone(), self.started, self.upload.clone()));
         }
         (self.attempt, self.response, self.grpc) = (Some(attempt), None, None);
+    }
+
+    /// Counts the request as held, unless it has been held before.
+    pub(super) fn hold(&mut self) {
+        if !std::mem::replace(&mut self.is_held, true) {
+            self.count(|counts| counts.held += 1);
+        }
+    }
+
+    /// Ends the attempt as if it had not been made, because its task does not listen yet.
+    pub(super) fn withdraw(&mut self) {
+        self.blame_client();
+        self.end_wait();
+        self.task = None;
     }
 
     /// Ends the attempt with a failure that the client could provoke from any task.
@@ -312,7 +329,7 @@ impl Drop for Record {
         if self.awaits_trailers() || (has_expired && self.response.is_none()) {
             self.end_call(if has_expired { GrpcStatus::DEADLINE_EXCEEDED } else { GrpcStatus::CANCELLED });
         }
-        let is_abandoned = self.attempt.is_some() && self.is_abandoned();
+        let is_abandoned = (self.attempt.is_some() || self.is_held) && self.is_abandoned();
         if is_abandoned {
             self.judge(Outcome::Failure);
         }

@@ -129,7 +129,7 @@ impl Upload {
     pub(super) fn rewind(&self) -> bool {
         self.0.as_deref().map(lock).is_none_or(|mut source| {
             let can_rewind = source.can_rewind();
-            source.attempt += u8::from(can_rewind);
+            source.attempt = source.attempt.wrapping_add(can_rewind.into());
             can_rewind
         })
     }

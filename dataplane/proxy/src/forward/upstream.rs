@@ -17,6 +17,9 @@ pub struct Upstream {
     pub canary: Option<Canary>,
     #[n(3)]
     pub requests: RequestOptions,
+    /// The time until which a request waits for a task that listens, in `CLOCK_MONOTONIC` nanoseconds.
+    #[n(4)]
+    pub hold_until: Option<u64>,
 }
 
 /// The new version during a canary update.

@@ -5,7 +5,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
 use hyper::StatusCode;
 use hyper::body::Body;
-use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION, WWW_AUTHENTICATE};
+use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use tower::BoxError;
 
 use crate::forward::{self, UploadError, grpc};
@@ -68,7 +68,10 @@ impl From<Refusal> for Response {
             Refusal::Misdirected => StatusCode::MISDIRECTED_REQUEST,
             Refusal::Limited => StatusCode::TOO_MANY_REQUESTS,
             Refusal::Unsupported => StatusCode::NOT_IMPLEMENTED,
-            Refusal::Disabled | Refusal::Authenticator | Refusal::Forward(NoTask) => {
+            Refusal::Disabled | Refusal::Authenticator => StatusCode::SERVICE_UNAVAILABLE,
+            Refusal::Forward(NoTask) => {
+                // The value is the default restart delay, in seconds.
+                response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("5"));
                 StatusCode::SERVICE_UNAVAILABLE
             }
             Refusal::Forward(Timeout) => StatusCode::GATEWAY_TIMEOUT,

@@ -4,6 +4,7 @@
 mod access;
 mod balancing;
 mod differential;
+mod hold;
 mod options;
 mod readiness;
 mod request_proxy;

@@ -116,6 +116,7 @@ counts! {
     14 abandoned: Abandoned,
     15 failed_connections: FailedConnections,
     16 latency_micros: LatencyMicros,
+    20 held: Held,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

@@ -30,7 +30,7 @@ use crate::conntrack::tables::find;
 use crate::conntrack::{self, flow_cache};
 use crate::hooks::egress;
 use crate::lb::uplinks::{self, own_address};
-use crate::lb::{self, Balance, hashed, host_reply, ingress_reply, owner_search};
+use crate::lb::{self, Balance, hashed, hold, host_reply, ingress_reply, owner_search};
 use crate::maps::{CONFIG, FORWARDED_PORTS, PUBLISHED_PORTS, config};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, now};
@@ -229,7 +229,7 @@ fn select_backend(
     now: u64,
 ) -> Result<&'static Endpoint, Reject> {
     let chosen = lb::select_backend(frontend, key, balance);
-    let backend = chosen.ok_or(Reject::reset(DropReason::NoBackend))?;
+    let backend = chosen.ok_or_else(|| hold::no_backend(hold::of_client(packet, frontend)))?;
     if backend.ifindex == 0 {
         if !packet.can_start_flow() && !packet.is_mid_stream() {
             return Err(Reject::reset(DropReason::NoFlow));
@@ -307,6 +307,7 @@ fn start(
         flags = if packet.skb.peek::<6, 6>() == Some(REPLY_VIA_INGRESS_MAC) { REPLY_VIA_INGRESS } else { 0 },
         number = packet.ack
     );
+    store!(flow, rule = hold::of_client(packet, frontend));
     conntrack::open(packet, key, flow, now)?;
     let rewrite = flow.get().rewrite;
     to_backend(packet, &rewrite, backend, path)

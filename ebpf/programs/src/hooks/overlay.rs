@@ -26,7 +26,7 @@ use mesh_abi::probe::{CHECK_MARK, CHECK_VNI};
 
 use crate::conntrack::{self, flow_cache, ownership};
 use crate::hooks::ingress;
-use crate::lb::steering;
+use crate::lb::{hold, steering};
 use crate::maps::{PEERS, config};
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{Reject, Verdict, count};
@@ -225,6 +225,7 @@ fn track(
 ) -> Result<(), DropReason> {
     match flow {
         Some(flow) if is_reverse(flow) => {
+            hold::check_reply(packet, key, flow)?;
             let (rewrite, kind) = (flow.get().rewrite, flow.get().kind);
             conntrack::touch(packet, key, flow, now());
             overlay::count_reverse(packet.skb, kind);

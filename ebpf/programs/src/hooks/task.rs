@@ -26,7 +26,7 @@ use mesh_abi::proxy::PROXY_VNI;
 use crate::conntrack::{self, flow_cache, ownership};
 use crate::dns;
 use crate::hooks::egress;
-use crate::lb::{self, Balance, ingress_reply, kept_addresses, steering};
+use crate::lb::{self, Balance, hold, ingress_reply, kept_addresses, steering};
 use crate::maps::{TASK_INTERFACES, VIPS, config};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, now};
@@ -234,6 +234,7 @@ fn reply(
     config: &NodeConfig,
     now: u64,
 ) -> Result<Verdict, Reject> {
+    hold::check_reply(packet, key, flow)?;
     let (rewrite, node, kind) = (flow.get().rewrite, flow.get().node, flow.get().kind);
     let through = flow.get().flags & REPLY_VIA_INGRESS != 0;
     let mut client = None;
@@ -306,6 +307,7 @@ fn start(
     now: u64,
 ) -> Result<(Tuple, u8, &'static Endpoint), Reject> {
     let mut rewrite = packet.tuple;
+    let mut rule = 0;
     let frontend = match frontend(packet) {
         None => kept_addresses::frontend(packet)?,
         vip => vip,
@@ -317,8 +319,9 @@ fn start(
                 rewrite = aliases;
                 (steering::proxy()?, Kind::ToProxy, frontend.service)
             } else {
+                rule = hold::of_caller(packet, frontend, interface)?;
                 let backend = lb::select_backend(frontend, key, Balance::RoundRobin);
-                (backend.ok_or(Reject::reset(DropReason::NoBackend))?, Kind::Vip, frontend.service)
+                (backend.ok_or_else(|| hold::no_backend(rule))?, Kind::Vip, frontend.service)
             }
         }
         None => match addressed(packet)? {
@@ -341,7 +344,7 @@ fn start(
             None => return Err(unknown_destination(packet, interface)),
         },
     };
-    let (mut partner_vni, mut rule) = (packet.vni, 0);
+    let mut partner_vni = packet.vni;
     if kind == Kind::Egress {
         rule = policy::check_egress(packet, interface.policy, 0, rewrite.src == TASK_CLIENT, Role::Opening)?;
         partner_vni = INGRESS_VNI;

@@ -32,7 +32,7 @@ pub struct HealthFlags {
     /// the image's value, or 0s]
     #[arg(id = "health-start-period", long = "health-start-period", value_name = "DURATION", value_parser = units::duration)]
     start_period: Option<i64>,
-    /// Time between running the check during the start period (ns|us|ms|s|m|h) [default: the image's value, or 5s]
+    /// Time between running the check until it first passes (ns|us|ms|s|m|h) [default: the image's value, or 1s]
     #[arg(id = "health-start-interval", long = "health-start-interval", value_name = "DURATION", value_parser = units::duration)]
     start_interval: Option<i64>,
     /// Disable any container-specified HEALTHCHECK

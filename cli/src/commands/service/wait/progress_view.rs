@@ -114,9 +114,10 @@ fn mode_progress(
             service.spec.task_template.container_spec.as_ref().and_then(|it| it.labels.get(START_GRACE))
     {
         let name = &service.spec.name;
-        progress.view.summary.push(format!(
-            "health: a task has at least {grace} to pass its check; see `meshctl logs {name}`"
-        ));
+        progress
+            .view
+            .summary
+            .push(format!("health: a task has at least {grace} to become ready; see `meshctl logs {name}`"));
     }
     if let Some(moved) = state.rebalanced().filter(|_| rebalance) {
         let so_far = if service.rebalance.is_some() { " so far" } else { "" };

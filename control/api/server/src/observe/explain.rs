@@ -27,6 +27,7 @@ use mesh_rpc::proto::{CheckConnectionRequest, DiagnosticsRequest, Document, Reso
 pub(super) use self::target::healthy;
 use self::target::{Backend, Obstacle, Port, Route};
 pub(super) use self::url::{lacks_certificate, node_problem};
+use super::HoldQuery;
 use super::paths::Directory;
 use super::policy::NodeFindings;
 use crate::cluster::ClusterApi;
@@ -238,9 +239,38 @@ impl Explainer<'_> {
         Ok(addresses)
     }
 
-    /// Runs the path, policy and listener checks for the backends of `route`. `caller` is the connecting task, if it is
-    /// in the same network as the backends.
+    /// Checks the backends of `route`, and whether the connection would wait if none listens. `caller` is the connecting
+    /// task, if it is in the same network as the backends.
     async fn reach(
+        &mut self,
+        route: &Route<'_>,
+        caller: Option<&Task>,
+        counterpart: impl Fn(&Backend<'_>) -> Counterpart,
+    ) -> Result<(), Stop> {
+        let result = self.check_route(route, caller, counterpart).await;
+        if let Err(Stop::Obstacle(Obstacle { check: "backends" | "listener", .. })) = result
+            && let Some(query) = route.hold_query(caller)
+            && let Some(node) = route.node.or(self.api.cluster.info().node)
+            && let seconds @ 1.. = self.hold_seconds(node, query).await?
+        {
+            let service = &route.service;
+            let detail = format!(
+                "{service} is waiting for a replacement task; {} holds allowed connections for up to {seconds}s more",
+                self.store.hostname(node)
+            );
+            let fix = format!("meshctl service ps {service}");
+            return Err(Obstacle { check: ConnectionCheck::HOLD, detail, fix }.into());
+        }
+        result
+    }
+
+    async fn hold_seconds(&self, node: NodeId, query: HoldQuery) -> Result<u64, ApiError> {
+        let json = serde_json::to_vec(&query).unwrap_or_default();
+        decode(self.client(Some(node))?.hold(Document { json }).await?.get_ref())
+    }
+
+    /// Runs the path, policy and listener checks for the backends of `route`.
+    async fn check_route(
         &mut self,
         route: &Route<'_>,
         caller: Option<&Task>,

@@ -288,6 +288,7 @@ fn show_traffic(counts: &Counts, seconds: u64, is_http: bool, is_tcp: bool) -> E
         open: counts.open,
         refused: counts.refused,
         unanswered: counts.unanswered,
+        held: counts.held,
         denied: counts.denied,
         reset: counts.reset,
         sent: counts.sent,

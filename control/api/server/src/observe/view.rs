@@ -36,8 +36,14 @@ pub fn vips(seen: Vec<VipView>, store: Option<&Store>) -> Vec<Vip> {
         protocol: seen.port.map_or("", |(_, protocol)| protocol_name(protocol)).to_owned(),
         backends: seen.backends.into_iter().map(backend).collect(),
         proxied_ports: seen.proxied,
+        hold_seconds: hold_seconds(seen.hold_until),
     };
     seen.into_iter().map(vip).collect()
+}
+
+/// Returns the seconds until a hold ends at `deadline`, in `CLOCK_MONOTONIC` nanoseconds, rounded up.
+pub fn hold_seconds(deadline: Option<u64>) -> u64 {
+    deadline.and_then(mesh_process::clock::time_until).map_or(0, |left| left.as_secs() + 1)
 }
 
 /// Converts a tracked flow to its API type.

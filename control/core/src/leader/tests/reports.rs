@@ -278,6 +278,8 @@ fn exit_code_and_container_id_are_stored() {
     status.state = TaskState::Failed;
     status.err = "task: non-zero exit (137)".to_owned();
     status.container = Some(crate::object::ContainerStatus {
+        listening: (1..=u16::MAX).collect(),
+        startup: crate::object::Startup::Done,
         container_id: "c".repeat(64),
         exit_code: Some(137),
         ..crate::object::ContainerStatus::default()

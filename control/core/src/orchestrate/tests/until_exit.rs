@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::label::UNTIL_EXIT;
-use crate::object::{ContainerStatus, Health, LocalData, UpdateState};
+use crate::object::{ContainerStatus, Health, UpdateState};
 
 fn started(condition: RestartCondition) -> (VirtualCluster, ServiceId, Task) {
     let mut cluster = VirtualCluster::new(3, 5);
@@ -33,7 +33,7 @@ fn interrupted_task_is_replaced_under_every_condition() {
                 pid: 0,
                 exit_code: Some(0),
                 health: Health::Unhealthy,
-                local_data: LocalData::default(),
+                ..ContainerStatus::default()
             });
             let writes = vec![crate::store::Write::update(task.into())];
             cluster.commit(&crate::store::Transaction { at: cluster.now, writes }).unwrap();

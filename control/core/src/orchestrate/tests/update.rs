@@ -11,6 +11,7 @@ mod releases;
 mod rollback;
 mod secrets_and_configs;
 mod storm;
+mod succession;
 mod sweep;
 mod targets;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::draft::Draft;
 use crate::id::{ServiceId, TaskId};
-use crate::object::{Service, Task, TaskState, UpdateState, UpdateStatus};
+use crate::object::{Service, Startup, Task, TaskState, UpdateState, UpdateStatus};
 use crate::orchestrate::canary::old_version_slots;
 use crate::orchestrate::slot::Slot;
 use crate::orchestrate::spec_change::rolled_back;
@@ -138,7 +138,10 @@ fn exceeds_failure_ratio(update: &UpdateStatus, service: &Service) -> bool {
 /// `task` is the task whose failure exceeded `max_failure_ratio`. Pauses instead of rolling back if the update is
 /// itself a rollback, or if the previous spec is missing or cannot be restored.
 fn apply_failure_action(draft: &Draft<'_>, service: Service, task: TaskId) -> Service {
-    let reason = format!("due to failure or early termination of task {task}");
+    let reason = match draft.store().task(task).map(|it| it.status.startup()) {
+        Some(Startup::Overdue(port)) => format!("because task {task} did not listen on port {port}"),
+        _ => format!("due to failure or early termination of task {task}"),
+    };
     let paused = format!("update paused {reason}");
     match config(&service).failure_action {
         FailureAction::Continue => service,

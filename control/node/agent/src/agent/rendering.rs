@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use mesh_process::clock::monotonic_now;
+
 use super::Agent;
 use crate::handle::Event;
 use crate::network::facts::LocalFacts;
@@ -21,6 +23,7 @@ impl Agent {
             tasks: local.collect(),
             peers,
             dead_tunnels: self.tunnels.dead(&self.probed),
+            holds: self.holds.clone(),
         }
     }
 
@@ -32,9 +35,9 @@ impl Agent {
             // restarted, so that the existing tasks keep serving. A node without IPv4 also needs its number first.
             return;
         }
-        let facts = self.facts();
+        let mut facts = self.facts();
         if self.rendered.as_ref() != Some(&facts) {
-            self.rebuild(&facts);
+            self.rebuild(&mut facts);
             self.rendered = Some(facts);
         }
         let generation = self.views.borrow().generation;
@@ -59,9 +62,10 @@ impl Agent {
 
     /// Computes the desired network state and DNS table. If either has changed, publishes them under the next
     /// generation number.
-    fn rebuild(&mut self, facts: &LocalFacts) {
+    fn rebuild(&mut self, facts: &mut LocalFacts) {
         self.state.send_modify(|state| state.network_rebuilds += 1);
-        let (old, new) = self.renderer.render(&self.set, facts);
+        let (old, new) = self.renderer.render(&self.set, facts, monotonic_now());
+        self.holds.clone_from(&facts.holds);
         self.outbox.put_reachable(reachability::reachable_down_nodes(&self.renderer.summary, facts));
         if old.as_ref().or(self.views.borrow().view.as_deref()) == Some(&new) {
             return;

@@ -54,7 +54,13 @@ impl Agent {
                 let tasks = self.tasks.iter().map(|(id, entry)| (*id, entry.saved())).collect();
                 let set = self.set.without_contents();
                 let last_dns_client = self.last_dns_client;
-                let saved = SavedState { set, version: self.version, tasks, last_dns_client };
+                let saved = SavedState {
+                    set,
+                    version: self.version,
+                    tasks,
+                    last_dns_client,
+                    holds: self.holds.clone(),
+                };
                 essential::spawn(
                     "state writer",
                     write(self.file.clone(), saved, self.outbox.clone(), self.events.clone()),

@@ -23,6 +23,7 @@ impl Agent {
     /// A task that is in `found` but not in `saved` keeps running until the managers send this node's assignments.
     pub(super) fn adopt(&mut self, saved: SavedState, found: Vec<ExistingTask>) {
         self.last_dns_client = saved.last_dns_client;
+        self.holds = saved.holds;
         // Skip standalone containers (those without a service), because the API server manages them.
         let found = found.into_iter().filter(|found| found.launch.standalone.is_none());
         self.unknown = found.map(|found| (found.launch.id, found)).collect();

@@ -4,19 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_core::assignment::{AssignmentSet, EndpointView, ServiceView};
 use mesh_core::balancing;
-use mesh_core::id::NetworkId;
+use mesh_core::id::{NetworkId, ServiceId};
 use mesh_core::object::EndpointId;
 use mesh_proxy::forward::{Backend, Canary, Method, Role, Upstream};
 
-use crate::network::desired_network::{is_usable, keep_best, prefer_near};
-use crate::network::facts::LocalFacts;
-use crate::network::reachability::{has_dead_tunnel, is_lost};
+use crate::network::desired_network::{keep_best, prefer_near};
+use crate::network::facts::{HoldScope, LocalFacts};
+use crate::network::holds;
+use crate::network::reachability::{has_dead_tunnel, is_lost, is_usable};
 use crate::network::weights::weigher;
 
 /// Returns the options of `service`, and those of its `endpoints` that are in `network`.
 pub(crate) fn upstream(
     set: &AssignmentSet,
     facts: &LocalFacts,
+    id: ServiceId,
     service: &ServiceView,
     network: NetworkId,
     endpoints: Option<&BTreeSet<EndpointId>>,
@@ -32,6 +34,7 @@ pub(crate) fn upstream(
         },
         canary: service.canary.map(|it| Canary { version: it.spec_version, percent: it.percent }),
         requests: service.requests.clone(),
+        hold_until: holds::deadline(set, &facts.holds, id, HoldScope::Cluster),
     }
 }
 

@@ -58,7 +58,7 @@ fn facts(cluster: &VirtualCluster, id: NodeId) -> LocalFacts {
         manager_addresses: [].into(),
         resolver: ResolverConfig::default(),
     };
-    LocalFacts { node, tasks, peers: [].into(), dead_tunnels: [].into() }
+    LocalFacts { node, tasks, peers: [].into(), dead_tunnels: [].into(), holds: [].into() }
 }
 
 type Serving = BTreeMap<(String, ServiceId), BTreeSet<IpAddr>>;

@@ -6,22 +6,22 @@ use std::net::IpAddr;
 
 use mesh_core::assignment::{AssignmentSet, EndpointView, NetworkView, PeerView, PublishedView, ServiceView};
 use mesh_core::id::{NetworkId, NodeId, ServiceId};
-use mesh_core::object::GATEWAY_NETWORK;
+use mesh_core::object::{EndpointId, Expectation, GATEWAY_NETWORK};
 use mesh_core::{balancing, port, spec};
 use mesh_dataplane::desired::{
-    Balancing, DesiredState, Endpoint, GuardedPort, IngressReply, LocalEndpoint, LocalNode, Location, Method,
-    Network, Protocol, Proxied, PublishedPort, VXLAN_OVERHEAD, Vip,
+    Balancing, DesiredState, Endpoint, GuardedPort, Hold, IngressReply, LocalEndpoint, LocalNode, Location,
+    Method, Network, Protocol, Proxied, PublishedPort, VXLAN_OVERHEAD, Vip,
 };
 use mesh_dataplane::interface_names::LOOPBACK;
 use mesh_policy::{Label, Policy};
 
 use crate::helpers::encryption::desired::{is_protected, is_protected_here, level};
 use crate::helpers::request_proxy::desired::is_proxied;
-use crate::network::facts::{LocalFacts, LocalTask};
+use crate::network::facts::{HoldScope, LocalFacts, LocalTask};
 use crate::network::kept_addresses::kept_addresses;
-use crate::network::reachability::{has_dead_tunnel, is_lost, is_on_down_node, prefer};
+use crate::network::reachability::{has_dead_tunnel, is_lost, is_usable, prefer};
 use crate::network::weights::set_weights;
-use crate::network::{egress, gateway_network};
+use crate::network::{egress, gateway_network, holds};
 
 /// Computes the node's desired networks, endpoints, VIPs and published ports. `Dataplane::apply` programs the result
 /// into the kernel.
@@ -53,8 +53,8 @@ pub fn desired_state(set: &AssignmentSet, facts: &LocalFacts) -> DesiredState {
         probed: probed.filter_map(|view| others.get(&view.node)).copied().collect(),
         networks: networks(set, facts),
         kept_addresses: kept_addresses(set, facts, &backends),
-        vips: vips(set, &backends),
-        published: published(set, &backends, &endpoints),
+        vips: vips(set, facts, &backends),
+        published: published(set, facts, &backends, &endpoints),
         endpoints: endpoints.into(),
     }
 }
@@ -176,16 +176,6 @@ fn backends(set: &AssignmentSet, facts: &LocalFacts, present: &BTreeMap<u32, End
     serving.into_iter().map(choose).collect()
 }
 
-/// Returns whether the endpoint can take new connections, at least as a last resort.
-pub(crate) fn is_usable(view: &EndpointView, facts: &LocalFacts) -> bool {
-    (view.active || view.is_failing)
-        && if view.node == facts.node.id {
-            facts.tasks.get(&view.task).is_some_and(|task| task.serving || task.is_failing)
-        } else {
-            !is_on_down_node(view, facts)
-        }
-}
-
 /// Drops the `tasks` on unreachable nodes or behind dead tunnels, then withdrawn canaries, and then those that have
 /// failed their last health check. Skips each step that would leave no task.
 pub(crate) fn keep_best<T>(
@@ -214,7 +204,8 @@ pub(crate) fn prefer_zone<T>(
     }
 }
 
-/// Keeps only the `tasks` in this node's zone, and then those on this node, as far as the service prefers them.
+/// Keeps only the `tasks` that listen. Then keeps those in this node's zone and those on this node, as far as the service
+/// prefers them. Skips each step that would leave no task.
 pub(crate) fn prefer_near<T>(
     tasks: &mut Vec<T>,
     view: fn(&T) -> &EndpointView,
@@ -222,13 +213,14 @@ pub(crate) fn prefer_near<T>(
     set: &AssignmentSet,
     facts: &LocalFacts,
 ) {
+    prefer(tasks, |it| view(it).expectation != Expectation::Awaited);
     prefer_zone(tasks, view, service, set, facts);
     if service.balancing.prefer_local && service.canary.is_none() {
         prefer(tasks, |it| view(it).node == facts.node.id);
     }
 }
 
-fn vips(set: &AssignmentSet, backends: &Backends) -> Vec<Vip> {
+fn vips(set: &AssignmentSet, facts: &LocalFacts, backends: &Backends) -> Vec<Vip> {
     let of_service = |(id, service): (&ServiceId, &ServiceView)| {
         let id = *id;
         let name = service.name.clone();
@@ -245,6 +237,8 @@ fn vips(set: &AssignmentSet, backends: &Backends) -> Vec<Vip> {
                     ports: service.requests.ports.keys().copied().collect(),
                     policy: service.callers.clone(),
                 }),
+                hold: holds::deadline(set, &facts.holds, id, HoldScope::Cluster)
+                    .map(|until| Hold { until, policy: service.callers.clone() }),
             })
         });
         vips.collect::<Vec<_>>()
@@ -254,6 +248,7 @@ fn vips(set: &AssignmentSet, backends: &Backends) -> Vec<Vip> {
 
 fn published(
     set: &AssignmentSet,
+    facts: &LocalFacts,
     backends: &Backends,
     present: &BTreeMap<u32, Endpoint>,
 ) -> Vec<PublishedPort> {
@@ -262,17 +257,24 @@ fn published(
     let ports = set.services.iter().flat_map(|(id, service)| {
         let everywhere = backends.get(&(*id, *ingress)).cloned().unwrap_or_default();
         let is_here = |id: &u32| matches!(present[id].location, Location::Local(_));
-        let here: BTreeSet<u32> = everywhere.iter().copied().filter(is_here).collect();
         let inactive = inactive.get(id).cloned().unwrap_or_default();
+        // A host-mode port cannot use the ready tasks on other nodes while its own task starts.
+        let is_starting = |id: &&u32| {
+            let view = &set.endpoints[&EndpointId(**id)];
+            view.expectation == Expectation::Awaited && is_usable(view, facts)
+        };
+        let starting =
+            inactive.iter().filter(is_starting).filter(|_| facts.holds.contains_key(&(*id, HoldScope::Node)));
+        let here: BTreeSet<u32> = everywhere.iter().chain(starting).copied().filter(is_here).collect();
         service.published.iter().filter_map(move |port| {
-            let backends = match port.mode {
-                port::PublishMode::Ingress => &everywhere,
-                // Skip this host-mode port, because the service has no backend on this node. Another service may be
-                // using the same port here.
-                port::PublishMode::Host if here.is_empty() => return None,
-                port::PublishMode::Host => &here,
+            let (scope, backends) = match port.mode {
+                port::PublishMode::Ingress => (HoldScope::Cluster, &everywhere),
+                port::PublishMode::Host => (HoldScope::Node, &here),
             };
-            Some(published_port(service, *port, backends.clone(), inactive.clone()))
+            let hold_until = holds::deadline(set, &facts.holds, *id, scope);
+            // Another service may be using a host-mode port that this service has no task for.
+            (scope == HoldScope::Cluster || !backends.is_empty() || hold_until.is_some())
+                .then(|| published_port(service, *port, backends.clone(), &inactive - backends, hold_until))
         })
     });
     ports.collect()
@@ -328,6 +330,7 @@ fn published_port(
     port: PublishedView,
     backends: BTreeSet<u32>,
     inactive: BTreeSet<u32>,
+    hold_until: Option<u64>,
 ) -> PublishedPort {
     PublishedPort {
         published: port.published,
@@ -339,6 +342,7 @@ fn published_port(
         policy: service.clients.clone(),
         inactive,
         loopback_only: port.loopback_only,
+        hold_until,
     }
 }
 

@@ -18,9 +18,9 @@ use mesh_dns::table::{Client, NODE, NODE_ZONE, NameKind, NameTarget, ServicePort
 use mesh_dns::top_level::is_top_level_domain;
 
 use crate::host::resolver_config::DNS_PORT;
-use crate::network::desired_network::{is_usable, keep_best, prefer_zone};
+use crate::network::desired_network::{keep_best, prefer_zone};
 use crate::network::facts::{LocalFacts, LocalTask};
-use crate::network::reachability::{is_lost, is_on_down_node, prefer};
+use crate::network::reachability::{is_lost, is_on_down_node, is_usable, prefer};
 
 /// Address ranges that are local to the node. One is the link-local range that contains the DNS server's address. The
 /// other contains the source addresses of the tasks' DNS queries.

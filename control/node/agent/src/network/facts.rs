@@ -6,12 +6,13 @@ use std::path::PathBuf;
 
 use mesh_core::assignment::AssignmentSet;
 use mesh_core::encryption::is_assigned_number;
-use mesh_core::id::{NodeId, TaskId};
+use mesh_core::id::{NodeId, ServiceId, TaskId};
 use mesh_core::object::TaskEndpoint;
 use mesh_core::spec::DnsConfig;
 use mesh_dataplane::Reachability;
 use mesh_dataplane::desired::{Endpoint, Location, Vni};
 use mesh_policy::Policy;
+use minicbor::{Decode, Encode};
 
 use crate::host::resolver_config::ResolverConfig;
 
@@ -108,6 +109,21 @@ pub struct LocalFacts {
     pub peers: BTreeMap<NodeId, Reachability>,
     /// The tunnels that do not work.
     pub dead_tunnels: BTreeSet<Tunnel>,
+    pub holds: Holds,
+}
+
+/// The start of each hold, in `CLOCK_MONOTONIC` nanoseconds. An expired hold stays, so that it does not begin again.
+pub type Holds = BTreeMap<(ServiceId, HoldScope), u64>;
+
+/// The tasks that can end a hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
+pub enum HoldScope {
+    #[n(0)]
+    Cluster,
+    /// Only this node's tasks, which serve its host-mode ports.
+    #[n(1)]
+    Node,
 }
 
 /// First address of 198.18.0.0/15 (RFC 2544), the range for the source addresses of the tasks' DNS queries.

@@ -35,6 +35,16 @@ pub(crate) fn is_on_down_node(view: &EndpointView, facts: &LocalFacts) -> bool {
     view.node_is_away && view.node != facts.node.id && !is_reachable(view, facts)
 }
 
+/// Returns whether the endpoint can take new connections, at least as a last resort.
+pub(crate) fn is_usable(view: &EndpointView, facts: &LocalFacts) -> bool {
+    (view.active || view.is_failing)
+        && if view.node == facts.node.id {
+            facts.tasks.get(&view.task).is_some_and(|task| task.serving || task.is_failing)
+        } else {
+            !is_on_down_node(view, facts)
+        }
+}
+
 /// Returns whether the endpoint's node has stopped responding to this node's probes.
 pub(crate) fn is_lost(view: &EndpointView, facts: &LocalFacts) -> bool {
     facts.peers.get(&view.node) == Some(&Reachability::Lost)

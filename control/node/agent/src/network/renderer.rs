@@ -24,6 +24,7 @@ use crate::helpers::request_proxy::desired::{FrontendRenderer, Frontends};
 use crate::network::desired_network::desired_state;
 use crate::network::dns_table::dns_table;
 use crate::network::facts::LocalFacts;
+use crate::network::holds;
 use crate::network::node_network::DesiredNetwork;
 use crate::network::readiness::Readiness;
 
@@ -55,13 +56,16 @@ impl NetworkRenderer {
     /// Returns the old and new versions of the changed part. Pass them to [`DesiredNetwork::replace_part`].
     ///
     /// After a full recomputation, the old version is `None` and the new version is the complete state.
+    ///
+    /// Also updates the holds in `facts`. `now` is in `CLOCK_MONOTONIC` nanoseconds.
     pub fn render(
         &mut self,
         set: &AssignmentSet,
-        facts: &LocalFacts,
+        facts: &mut LocalFacts,
+        now: u64,
     ) -> (Option<DesiredNetwork>, DesiredNetwork) {
         let old = std::mem::replace(&mut self.set, set.without_contents());
-        let old_facts = self.facts.replace(facts.clone());
+        let old_facts = self.facts.take();
         let changes = old.difference(&self.set);
         let mut dirty: BTreeSet<_> =
             changes.services.keys().chain(changes.service_names.keys()).copied().collect();
@@ -111,6 +115,8 @@ impl NetworkRenderer {
         };
         let (old_facts, old_gateway) = (old_facts.filter(is_local), self.gateway.desired.clone());
         let (dirty, old_frontends) = (old_facts.as_ref().map(|_| &dirty), self.proxy.frontends.clone());
+        self.update_holds(facts, dirty, now);
+        self.facts = Some(facts.clone());
         self.gateway.render(set, facts, dirty, &self.endpoints);
         self.proxy.render(set, facts, dirty, &self.endpoints);
         let (gateway, frontends) = (self.gateway.desired.clone(), self.proxy.frontends.clone());
@@ -123,6 +129,17 @@ impl NetworkRenderer {
             Some(DesiredNetwork { gateway: old_gateway, frontends: old_frontends, ..before }),
             DesiredNetwork { gateway, frontends, ..after },
         )
+    }
+
+    /// Updates the holds of the `changed` services, or of all services.
+    fn update_holds(&self, facts: &mut LocalFacts, changed: Option<&BTreeSet<ServiceId>>, now: u64) {
+        let all =
+            || self.endpoints.keys().chain(facts.holds.keys().map(|(service, _)| service)).copied().collect();
+        for service in changed.cloned().unwrap_or_else(all) {
+            let ids = self.endpoints.get(&service).into_iter().flatten();
+            let views: Vec<_> = ids.filter_map(|id| self.set.endpoints.get(id)).collect();
+            holds::update(&self.set, facts, service, &views, now);
+        }
     }
 
     /// Returns the assignments in `set` that belong to `services`.

@@ -10,7 +10,8 @@ use mesh_core::id::TaskId;
 use mesh_core::name::NameError;
 use mesh_core::object::{Task, TaskEndpoint, TaskState};
 use mesh_core::spec::{
-    ContainerOptions, ContainerSpec, MountSource, Placement, Resources, RestartPolicy, TaskSpec,
+    ContainerOptions, ContainerSpec, HealthConfig, HealthTest, MountSource, Placement, Resources,
+    RestartPolicy, TaskSpec,
 };
 use mesh_core::template::{Context, TaskValues, TemplateError};
 use mesh_dataplane::desired::DNS_SERVER;
@@ -73,7 +74,7 @@ pub fn launch(task: &Task, node: &NodeFacts, set: &AssignmentSet) -> Result<Task
         stop_signal: stop_signal(spec.stop_signal.as_deref())?,
         stop_grace_period: spec.stop_grace(),
         read_only: spec.read_only,
-        health: spec.health.clone(),
+        health: health(task),
         resolv_conf: if on_host { host_network::resolv_conf(&spec.dns) } else { resolv_conf(task) },
         options: options(&spec.options, &context)?,
         networks: networks(task, set),
@@ -99,6 +100,16 @@ pub fn standalone(
     let spec = TaskSpec { container, resources, restart, placement, networks: Vec::new(), force_update: 0 };
     let task = unassigned::task(id, "run", spec, TaskState::New)?;
     Ok(TaskLaunch { name: name.to_owned(), env, ..launch(&task, node, &AssignmentSet::default())? })
+}
+
+/// Returns the task's health check settings. A job that has none ignores its image's check, which tests a server that the
+/// job does not start.
+fn health(task: &Task) -> HealthConfig {
+    let mut health = task.spec.container.health.clone();
+    if task.job_iteration.is_some() && health == HealthConfig::default() {
+        health.test = HealthTest::Disabled;
+    }
+    health
 }
 
 /// Returns the address that the task's host name resolves to.
@@ -185,6 +196,16 @@ mod tests {
     fn hostname_of_task_does_not_resolve_to_its_ingress_address() {
         let launch = launch(&samples::task(2, 1), &samples::node(), &samples::set()).unwrap();
         assert_eq!(launch.address, Some(samples::address(1, 2)));
+    }
+
+    #[test]
+    fn job_ignores_image_check_unless_it_sets_one() {
+        let mut task = samples::task(1, 1);
+        assert_eq!(health(&task).test, HealthTest::Inherit);
+        task.job_iteration = Some(0);
+        assert_eq!(health(&task).test, HealthTest::Disabled);
+        std::sync::Arc::make_mut(&mut task.spec).container.health.retries = Some(5);
+        assert_eq!(health(&task).test, HealthTest::Inherit);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use mesh_rpc::backoff::Backoff;
 use mesh_rpc::clock::now;
 use mesh_runtime::error::Origin;
 use mesh_runtime::health::prober::Prober;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -25,6 +25,7 @@ use crate::network::egress;
 use crate::network::facts::LocalTask;
 use crate::saved_state::SavedTask;
 use crate::tasks::drain;
+use crate::tasks::listeners::{Interest, Listening};
 use crate::tasks::state_machine::{DeparturePhase, EndpointPhase, Failure, Process, Report, TaskRun, Wanted};
 use crate::tasks::unassigned::NO_SERVICE;
 
@@ -74,6 +75,8 @@ pub(crate) struct ManagedTask {
     adopted: Option<Timestamp>,
     /// Runner of the task's health checks, while they are active.
     pub prober: Option<Prober>,
+    /// The channel to the watcher of the task's ports. Dropping it ends the watcher.
+    pub port_watcher: Option<watch::Sender<Interest>>,
     /// Whether the health status has changed since it was last reported.
     pub health_unreported: bool,
     /// Maximum time for draining the task's connections.
@@ -106,6 +109,7 @@ impl ManagedTask {
         let SavedTask { task, status, dns_client, drains_until, last_policy } = saved;
         if let Some(container) = status.container.as_ref().filter(|_| run.prepared.is_some()) {
             run.health = container.health;
+            run.listening = Listening { ports: container.listening.clone(), startup: container.startup };
             run.health_error.clone_from(&status.err);
         }
         let runs = matches!(run.process, Process::Running { .. });
@@ -119,6 +123,7 @@ impl ManagedTask {
             last_routing: None,
             required_generation: u64::MAX,
             prober: None,
+            port_watcher: None,
             health_unreported: false,
             drain: Duration::ZERO,
             drains_until,

@@ -8,11 +8,14 @@
 //! - In a graceful shutdown, the task is removed from every node's load balancers and drained before it is signalled.
 //! - A task that has run is never started again.
 //! - A task with a health check becomes `Running` only after the check has passed.
+//! - A replacement without a health check becomes `Running` only when its [`Startup`] awaits no required port.
 
-use mesh_core::object::{ContainerStatus, Health, TaskDeparture, TaskState};
+use mesh_core::object::{ContainerStatus, Health, Startup, TaskDeparture, TaskState};
 use mesh_runtime::error::Origin;
 use mesh_runtime::health::HealthCheck;
 use mesh_runtime::task::{PreparedTask, RunState};
+
+use crate::tasks::listeners::Listening;
 
 /// Exit code of a process killed by SIGKILL. It is also assumed for a process whose exit code is unknown.
 pub const KILLED: i32 = 137;
@@ -149,6 +152,7 @@ pub struct TaskRun {
     /// Error message of the last failed health check. Empty while the check passes. `mark_process_gone` also uses this
     /// field to report that the process has exited and that the exit code is not known yet.
     pub health_error: String,
+    pub listening: Listening,
     /// The message that reports a forced kill, or an empty string.
     pub stop_error: String,
     /// Whether the process was killed for exceeding its memory limit.
@@ -216,6 +220,7 @@ impl TaskRun {
             process: Process::None,
             health: Health::None,
             health_error: String::new(),
+            listening: Listening::default(),
             stop_error: String::new(),
             out_of_memory: false,
             eviction: None,
@@ -292,6 +297,17 @@ impl TaskRun {
             && matches!(self.health, Health::Starting | Health::Failing)
     }
 
+    /// Returns the reason why the agent stops the task and reports it as failed, if there is one.
+    fn defect(&self) -> Option<String> {
+        if let Startup::Overdue(port) = self.listening.startup {
+            return Some(format!(
+                "did not listen on port {port} in time; make the program listen on 0.0.0.0:{port}, or raise the \
+                 container label mesh.start-grace"
+            ));
+        }
+        (self.health == Health::Unhealthy).then(|| format!("unhealthy container ({})", self.health_error))
+    }
+
     /// Returns the container status to report, or `None` if the task has not been prepared.
     pub fn container(&self) -> Option<ContainerStatus> {
         let PreparedTask { container_id, local_data, .. } = self.prepared.as_ref()?;
@@ -311,6 +327,8 @@ impl TaskRun {
             exit_code,
             health,
             local_data: *local_data,
+            listening: self.listening.ports.clone(),
+            startup: self.listening.startup,
         })
     }
 }
@@ -344,7 +362,7 @@ pub fn next(run: &TaskRun) -> Step {
     if run.wanted >= Wanted::Stopped {
         return shut_down(run);
     }
-    if run.health == Health::Unhealthy && matches!(run.process, Process::Running { .. }) {
+    if run.defect().is_some() && matches!(run.process, Process::Running { .. }) {
         return ensure_endpoint_phase(run, EndpointPhase::Draining).unwrap_or(Step::Run(Operation::Stop));
     }
     match run.state {
@@ -401,6 +419,7 @@ fn wait_for_start(run: &TaskRun) -> Step {
 fn start(run: &TaskRun) -> Step {
     match run.process {
         Process::None => Step::Run(Operation::Start),
+        Process::Running { .. } if matches!(run.listening.startup, Startup::Awaiting(_)) => Step::Wait,
         Process::Running { .. } if run.health.serves() => report_state(TaskState::Running, "started"),
         Process::Running { .. } | Process::Gone => Step::Wait,
         Process::Exited { code } => ended(run, code),
@@ -424,9 +443,7 @@ fn ended(run: &TaskRun, code: i32) -> Step {
         let state = if run.until_exit { TaskState::Shutdown } else { TaskState::Failed };
         return report(state, "started", error.clone());
     }
-    let unhealthy =
-        (run.health == Health::Unhealthy).then(|| format!("unhealthy container ({})", run.health_error));
-    let err = match (code, unhealthy) {
+    let err = match (code, run.defect()) {
         (_, None) if run.interrupted => {
             return report_state(TaskState::Shutdown, "stopped by the Docker Engine");
         }

@@ -47,5 +47,6 @@ pub fn task(id: TaskId, service_name: &str, spec: TaskSpec, state: TaskState) ->
         volumes: Vec::new(),
         stamps: [].into(),
         inherited: None,
+        succession: None,
     })
 }

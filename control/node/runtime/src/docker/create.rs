@@ -123,7 +123,7 @@ fn host_config(launch: &TaskLaunch, bindings: Vec<Binding>, config: &DockerConfi
         cgroup_parent: config.cgroup_parent.clone(),
         cap_add: some(&options.capability_add),
         cap_drop: some(&options.capability_drop),
-        sysctls: Some(options.sysctls.clone().into_iter().collect()),
+        sysctls: Some(crate::netns::sysctls(launch)),
         ulimits: Some(ulimits.collect()),
         oom_score_adj: Some(options.oom_score_adj.into()),
         ..HostConfig::default()

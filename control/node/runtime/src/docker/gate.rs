@@ -7,7 +7,7 @@
 //!   closes the FIFO [`REPORT`]. After a failure, the gate writes the error to that FIFO and waits again.
 //! - `gate hold-init -- PROGRAM ARG…` does the same, but runs the program under an init process.
 //! - `gate probe MILLISECONDS -- PROGRAM ARG…` runs a health check command. When the command exits or times out, the
-//!   gate kills it and all of its descendants.
+//!   gate kills it and all of its descendants. The native runtime uses this command too.
 
 mod command;
 

@@ -1,8 +1,9 @@
 //! A pure state machine that schedules a task's health checks and derives its health from their results.
 //!
-//! The first check runs as soon as the task starts. The task is `Starting` until a check passes, and until then
-//! failures in the start period do not count. One failure makes a healthy task `Failing`, which removes it from the
-//! load balancers. `retries` consecutive failures make a task `Unhealthy`, and the agent then stops it.
+//! The first check runs as soon as the task starts. The task is `Starting` until a check passes, and is checked at the
+//! start interval until then. Its failures count only after the start period, and only once in each regular interval.
+//! One failure makes a healthy task `Failing`, which removes it from the load balancers.
+//! `retries` consecutive failures make a task `Unhealthy`, and the agent then stops it.
 
 use std::time::Duration;
 
@@ -28,6 +29,8 @@ pub struct HealthTracker {
     health: Health,
     /// Number of consecutive failures. Failures in the start period do not count unless a check has already passed.
     failures: u32,
+    /// Time from which the next failure of a starting task counts.
+    counts_from: Duration,
     /// Output of the last check, if the check failed.
     output: Option<String>,
     /// The status that was last reported: the task's health, whether `failures` was above 0, and the output of the
@@ -45,6 +48,7 @@ impl HealthTracker {
         let health = if known == Health::None { Health::Starting } else { known };
         let is_failing = health == Health::Failing;
         Self {
+            counts_from: check.start_period,
             check,
             health,
             failures: is_failing.into(),
@@ -91,9 +95,9 @@ impl HealthTracker {
         &self.check
     }
 
-    /// Records the result of a check that started at `begun`, and returns the task's new health.
-    pub fn record(&mut self, begun: Duration, outcome: &ProbeOutcome) -> Health {
-        let early = self.health == Health::Starting && begun < self.check.start_period;
+    /// Records the result of a check that ran from `begun` to `ended`, and returns the task's new health.
+    pub fn record(&mut self, begun: Duration, ended: Duration, outcome: &ProbeOutcome) -> Health {
+        let early = self.health == Health::Starting && begun < self.counts_from;
         self.output = (!outcome.healthy).then(|| outcome.output.clone());
         match (outcome.healthy, early) {
             (true, _) => {
@@ -103,6 +107,7 @@ impl HealthTracker {
             (false, true) => {}
             (false, false) => {
                 self.failures = self.failures.saturating_add(1);
+                self.counts_from = ended + self.check.interval;
                 self.health = self.failing();
             }
         }
@@ -122,10 +127,10 @@ impl HealthTracker {
     pub fn next_probe_in(&self, now: Duration) -> Option<Duration> {
         match self.health {
             Health::Unhealthy => None,
-            Health::Starting if now < self.check.start_period => {
-                // Shorten the delay if necessary, so that the next health check runs no later than the end of the start
-                // period, when failures begin to count.
-                Some(self.check.start_interval.min(self.check.start_period.saturating_sub(now)))
+            // The extra checks do not postpone the next check that counts.
+            Health::Starting => {
+                let until_counted = self.counts_from.checked_sub(now).filter(|it| !it.is_zero());
+                Some(self.check.start_interval.min(until_counted.unwrap_or(self.check.interval)))
             }
             _ => Some(self.check.interval),
         }
@@ -134,6 +139,8 @@ impl HealthTracker {
 
 #[cfg(test)]
 mod tests {
+    use mesh_core::spec::{HealthConfig, HealthTest};
+
     use super::*;
     use crate::health::Probe;
 
@@ -160,7 +167,7 @@ mod tests {
         let (mut now, mut changes, mut known) = (0, Vec::new(), tracker.health);
         while now <= until {
             let outcome = ProbeOutcome::exited(i32::from(!healthy(now)), String::new());
-            let health = tracker.record(millis(now), &outcome);
+            let health = tracker.record(millis(now), millis(now + 10), &outcome);
             now += 10;
             if health != known {
                 changes.push((now, health));
@@ -181,7 +188,7 @@ mod tests {
         let mut tracker = HealthTracker::new(check, Health::Starting);
         let report = |second| {
             let now = Duration::from_secs(second);
-            tracker.record(now, &outcome(second));
+            tracker.record(now, now, &outcome(second));
             tracker.next_report_in(now)?.is_zero().then(|| (second, tracker.take_report(now).1))
         };
         (0..3600).filter_map(report).collect()
@@ -224,9 +231,9 @@ mod tests {
     #[test]
     fn failed_health_checks_are_counted_only_after_start_period() {
         let changes = simulate(HealthTracker::new(check(), Health::None), 60_000, |_| false);
-        // A failed health check is counted only after the start period. The first three counted checks begin at 2000,
-        // 3010 and 4020 ms, and each takes 10 ms. The task therefore becomes unhealthy at 4030 ms.
-        assert_eq!(changes, [(4030, Health::Unhealthy)]);
+        // A failed health check is counted only after the start period. The first three counted checks begin at 1100,
+        // 2110 and 3120 ms, and each takes 10 ms.
+        assert_eq!(changes, [(3130, Health::Unhealthy)]);
         let no_start_period = HealthCheck { start_period: Duration::ZERO, ..check() };
         let changes = simulate(HealthTracker::new(no_start_period, Health::None), 60_000, |_| false);
         assert_eq!(changes, [(2030, Health::Unhealthy)]);
@@ -235,7 +242,15 @@ mod tests {
     #[test]
     fn task_becomes_healthy_when_check_passes_after_start_period() {
         let changes = simulate(HealthTracker::new(check(), Health::None), 60_000, |now| now > 2000);
-        assert_eq!(changes, [(3020, Health::Healthy)]);
+        assert_eq!(changes, [(2100, Health::Healthy)]);
+    }
+
+    #[test]
+    fn starting_task_is_checked_often_without_extra_failures() {
+        let config = HealthConfig { test: HealthTest::Shell("x".to_owned()), ..HealthConfig::default() };
+        let tracker = || HealthTracker::new(HealthCheck::resolve(&config, &config).unwrap(), Health::None);
+        assert_eq!(simulate(tracker(), 100_000, |now| now > 3000), [(3040, Health::Healthy)]);
+        assert_eq!(simulate(tracker(), 100_000, |_| false), [(60_030, Health::Unhealthy)]);
     }
 
     #[test]

@@ -97,7 +97,7 @@ async fn run(
             }
         };
         last_discarded = false;
-        tracker.record(at, &outcome);
+        tracker.record(at, age(), &outcome);
         log.push(HealthResult { start, end: now(), outcome }, tracker.failing_streak());
         let next_probe = tracker.next_probe_in(age());
         let next_report = tracker.next_report_in(age());

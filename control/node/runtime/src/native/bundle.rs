@@ -11,7 +11,6 @@ pub mod devices;
 pub mod process;
 mod seccomp;
 
-use std::collections::HashMap;
 use std::path::Path;
 
 use mesh_core::spec::{Propagation, Resources};
@@ -44,7 +43,7 @@ pub fn config(
     let options = &record.launch.options;
     let mut linux = Linux::default();
     linux
-        .set_sysctl(Some(options.sysctls.clone().into_iter().collect::<HashMap<_, _>>()))
+        .set_sysctl(Some(crate::netns::sysctls(&record.launch)))
         .set_cgroups_path(Some(record.oci.cgroups_path.clone()))
         .set_resources(Some(resources(&record.launch.resources, record.oci.can_limit_swap, devices.rules)?))
         .set_devices(Some(devices.nodes))

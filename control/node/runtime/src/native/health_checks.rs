@@ -16,14 +16,16 @@ use crate::exec::{ExecCommand, ExecSession};
 use crate::health::{Probe, ProbeOutcome, http};
 use crate::native::shim::{EXEC_FAILED, EXEC_NOT_TRIED, NOT_TRIED};
 use crate::native::task_dir::{TaskDir, TaskRecord};
+use crate::task::HELPER_PATH;
 
 /// Maximum number of bytes of a command's output to keep. The rest is read and discarded.
 const OUTPUT_MAX: usize = 4096;
+/// Time after a check's timeout at which the shim kills the check's helper, which the task may have stopped.
+const HELPER_GRACE: Duration = Duration::from_secs(10);
 
 /// Runs one health check on the running task in `dir`. Fails if the node cannot run the check.
 ///
-/// A command runs for up to `limit` even if the future is dropped or the daemon exits. Killing a shell would pass its
-/// killed children to the task's main process, and PostgreSQL treats such a child as a crashed session.
+/// A command runs for up to `limit` even if the future is dropped or the daemon exits.
 pub async fn probe(
     exe: &Path,
     dir: &TaskDir,
@@ -34,15 +36,24 @@ pub async fn probe(
     if let Probe::Http { port, path } = probe {
         return http::probe(&record.prepared.netns, *port, path, limit).await;
     }
-    let command = ExecCommand { argv: probe.command().unwrap_or_default(), ..ExecCommand::default() };
+    let command = ExecCommand { argv: supervised_command(probe, limit), ..ExecCommand::default() };
     let begun = Instant::now();
     let session = spawn::exec_command(exe, "probe", dir, &command)
-        .and_then(|shim| exec::with_pipes(shim, timer(limit)?.into()))
+        .and_then(|shim| exec::with_pipes(shim, timer(limit + HELPER_GRACE)?.into()))
         .map_err(RuntimeError::io("run a health check for task", dir.path()))?;
     match timeout(limit, collect(session)).await.ok().transpose()? {
         Some((code, output)) if code == 0 || begun.elapsed() < limit => outcome_of(probe, code, output),
         _ => Ok(ProbeOutcome::timed_out(limit)),
     }
+}
+
+/// Returns the command line that runs a check's command for at most `limit`.
+///
+/// A helper in the task (`docker/gate.rs`) kills and reaps the command's descendants. Otherwise the task's main process
+/// would inherit them, and PostgreSQL treats a killed child as a crashed session.
+pub fn supervised_command(probe: &Probe, limit: Duration) -> Vec<String> {
+    let helper = [HELPER_PATH, "gate", "probe", &limit.as_millis().to_string(), "--"].map(str::to_owned);
+    helper.into_iter().chain(probe.command().unwrap_or_default()).collect()
 }
 
 /// Returns a file that becomes readable after `limit`.

@@ -149,8 +149,9 @@ impl Provisioner {
         let own = overlay.join("volumes");
         let mut mounts =
             mounts::resolve(launch, &image.config.volumes, &self.volumes, &own, &self.api_socket)?;
-        let debug_helper = launch.debug_target().map(|_| HELPER_PATH);
-        if let Some(target) = debug_helper.or(launch.options.init.then_some(init::PATH)) {
+        let has_check_command = health.as_ref().is_some_and(|check| check.probe.command().is_some());
+        let helper = (has_check_command || launch.debug_target().is_some()).then_some(HELPER_PATH);
+        for target in helper.into_iter().chain(launch.options.init.then_some(init::PATH)) {
             let source = TaskSource::Path(self.images.built_in_layer()?.join("bin/whoami"));
             mounts.push(TaskMount {
                 target: target.into(),

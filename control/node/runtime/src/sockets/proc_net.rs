@@ -59,10 +59,9 @@ pub fn sockets(table: &str) -> impl Iterator<Item = Socket> {
     table.lines().skip(1).filter_map(socket)
 }
 
-/// Returns all TCP and UDP listeners. Skips a protocol whose tables cannot be read.
-pub fn listeners() -> Vec<Listener> {
-    let of = |protocol| tables(protocol).unwrap_or_default().map(|table| listeners_in(&table, protocol));
-    [Protocol::Tcp, Protocol::Udp].into_iter().flat_map(of).flatten().collect()
+/// Returns the listeners of `protocol`, or nothing if its tables cannot be read.
+pub fn listeners(protocol: Protocol) -> Vec<Listener> {
+    tables(protocol).unwrap_or_default().iter().flat_map(|table| listeners_in(table, protocol)).collect()
 }
 
 fn listeners_in(table: &str, protocol: Protocol) -> Vec<Listener> {

@@ -20,15 +20,13 @@ const SOCK_DESTROY: u16 = 21;
 /// The cookie that matches any socket (`INET_DIAG_NOCOOKIE`).
 const NO_COOKIE: [u8; 8] = [0xff; 8];
 
-/// Returns all listening TCP and UDP sockets in the calling thread's network namespace.
-pub fn listeners() -> io::Result<Vec<Listener>> {
+/// Returns the listening sockets of `protocol` in the calling thread's network namespace.
+pub fn listeners(protocol: Protocol) -> io::Result<Vec<Listener>> {
     let socket = Socket::new(NETLINK_SOCK_DIAG)?;
     let mut found = Vec::new();
     for (family, any) in [(AF_INET, SocketId::new_v4()), (AF_INET6, SocketId::new_v6())] {
-        for protocol in [Protocol::Tcp, Protocol::Udp] {
-            socket.send_to(&request(family, protocol, any.clone(), NLM_F_DUMP), &SocketAddr::new(0, 0), 0)?;
-            while receive(&socket, protocol, &mut found)? {}
-        }
+        socket.send_to(&request(family, protocol, any, NLM_F_DUMP), &SocketAddr::new(0, 0), 0)?;
+        while receive(&socket, protocol, &mut found)? {}
     }
     Ok(found)
 }

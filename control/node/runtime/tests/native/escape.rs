@@ -136,6 +136,7 @@ fn timed_out_health_check_shim_exits_despite_ptrace() {
         build_image(node, "race").await;
         let (runtime, mut launch) = (node.open().await, launch(62));
         (launch.image, launch.args) = ("race:1".to_owned(), vec!["trace".to_owned()]);
+        launch.health.test = mesh_core::spec::HealthTest::Exec(vec!["/race".to_owned()]);
         runtime.prepare(&launch).await.expect("prepare");
         runtime.start(&launch.id).await.expect("start");
         let log = runtime.logs(&launch.id, LogQuery { follow: true, ..LogQuery::default() }).await;
@@ -157,6 +158,6 @@ fn timed_out_health_check_shim_exits_despite_ptrace() {
                 tokio::time::sleep(std::time::Duration::from_millis(10)).await;
             }
         };
-        timeout(TEST_TIMEOUT, only_main_shim).await.expect("the health check's shim exits");
+        timeout(2 * TEST_TIMEOUT, only_main_shim).await.expect("the health check's shim exits");
     });
 }

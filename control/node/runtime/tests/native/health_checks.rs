@@ -113,6 +113,12 @@ fn health_check_command_leaves_no_processes_behind() {
         assert_eq!(late.output, "Health check exceeded timeout (500ms)");
         assert!(!late.healthy);
         wait_for_processes(&runtime, &launch, 1).await;
+        // The main process reaps nothing, so a process that it has inherited stays in its `/proc` as a zombie.
+        let has_inherited =
+            fs::read_dir(format!("/proc/{pid}/root/proc")).expect("proc").flatten().any(|process| {
+                fs::read_to_string(process.path().join("status")).is_ok_and(|it| it.contains("\nPPid:\t1\n"))
+            });
+        assert!(!has_inherited, "PostgreSQL would end all sessions");
         assert_eq!(
             state(&runtime, launch.id).await,
             Some(RunState::Running { pid }),
@@ -142,7 +148,7 @@ fn abandoned_health_check_runs_until_its_timeout_and_leaves_no_processes() {
         let begun = std::time::Instant::now();
         tokio::select! {
             outcome = runtime.probe(&launch.id, &endless, TEST_TIMEOUT / 2) => panic!("{outcome:?}"),
-            () = wait_for_processes(&runtime, &launch, 3) => {}
+            () = wait_for_processes(&runtime, &launch, 4) => {}
         }
         wait_for_processes(&runtime, &launch, 1).await;
         assert!(begun.elapsed() >= TEST_TIMEOUT / 2, "the check was killed before its timeout");

@@ -153,7 +153,8 @@ fn volume_mounted_on_symlink_to_dev_does_not_replace_devices() {
 fn crafted_error_text_from_task_is_not_mistaken_for_node_failure() {
     on_node(async |node| {
         let runtime = node.open().await;
-        let launch = shell(node, 78, "exec sleep 1000").await;
+        let mut launch = shell(node, 78, "exec sleep 1000").await;
+        launch.health.test = mesh_core::spec::HealthTest::Shell("true".to_owned());
         runtime.prepare(&launch).await.expect("prepare");
         runtime.start(&launch.id).await.expect("start");
         let check = ["/bin/busybox", "sh", "-c", "echo 'exec not tried: x'; exit 125"].map(str::to_owned);

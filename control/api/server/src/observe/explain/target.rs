@@ -17,6 +17,7 @@ use mesh_policy::Label;
 
 use super::overlap;
 use crate::error::ApiError;
+use crate::observe::HoldQuery;
 
 /// A failed connection check, which explains why the connection would not succeed.
 #[derive(Debug)]
@@ -82,7 +83,7 @@ pub struct Route<'a> {
     /// Whether a load balancer chooses the task. Otherwise, the caller has the tasks' own addresses.
     is_balanced: bool,
     /// Name of the target's service.
-    service: String,
+    pub service: String,
     /// The tasks that accept the connection, each with the network on which that task receives it.
     tasks: Vec<(&'a Task, NetworkId)>,
 }
@@ -112,6 +113,13 @@ impl<'a> Route<'a> {
     /// Returns whether the connection goes to another backend if the encrypted tunnel to a backend is dead.
     pub fn avoids_dead_tunnels(&self) -> bool {
         self.is_balanced
+    }
+
+    /// Returns the query for a hold that would apply to a connection from `caller`.
+    pub fn hold_query(&self, caller: Option<&Task>) -> Option<HoldQuery> {
+        let service = self.store.service_by_name(&self.service)?.id;
+        (self.is_balanced && !self.port.udp && caller.is_none_or(|it| it.service != service))
+            .then_some(HoldQuery { service, is_host_port: !self.is_forwarded })
     }
 
     fn zone_of(&self, node: Option<NodeId>) -> Option<&'a String> {
@@ -351,7 +359,9 @@ fn node_at(store: &Store, address: Ipv4Addr) -> Option<&Arc<Node>> {
 fn publisher<'a>(store: &'a Store, node: &Node, port: Port) -> Option<&'a Arc<Service>> {
     let (number, protocol) =
         (NonZeroU16::new(port.number)?, if port.udp { Protocol::Udp } else { Protocol::Tcp });
-    let runs_there = |service: &&Arc<Service>| healthy(store, service).any(|task| task.node == Some(node.id));
+    let is_there =
+        |task: &Task| task.node == Some(node.id) && task.should_run() && !task.status.state.is_final();
+    let runs_there = |service: &&Arc<Service>| store.service_tasks(service.id).any(|task| is_there(task));
     store
         .ingress_port_owner(number, protocol)
         .or_else(|| store.host_port_owners(number, protocol).find(runs_there))

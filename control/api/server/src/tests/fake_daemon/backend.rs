@@ -237,6 +237,10 @@ impl ObserveBackend for FakeDaemon {
         Ok(None)
     }
 
+    async fn hold_seconds(&self, _: crate::observe::HoldQuery) -> Result<u64, ApiError> {
+        Ok(0)
+    }
+
     async fn vips(&self) -> Result<Vec<Vip>, ApiError> {
         Ok(Vec::new())
     }

@@ -82,7 +82,7 @@ impl GatewayRenderer {
         for (id, view) in present.filter(|(_, view)| !view.routing.is_empty()) {
             self.names.insert(*id, view.name.clone());
             self.protected.extend(view.routing.password_secrets().next().map(|_| *id));
-            let upstream = upstream(set, facts, view, GATEWAY_NETWORK, endpoints.get(id));
+            let upstream = upstream(set, facts, *id, view, GATEWAY_NETWORK, endpoints.get(id));
             table.services.insert(view.name.clone(), service(set, view, upstream));
         }
         for change in self.certificates.diff(&set.certificates) {

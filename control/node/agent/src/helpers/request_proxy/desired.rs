@@ -55,7 +55,7 @@ impl FrontendRenderer {
         for (id, view) in changed.iter().filter_map(|id| set.services.get_key_value(id)) {
             for (network, vip) in view.vips.iter().filter(|(network, _)| is_proxied(set, view, **network)) {
                 let (IpAddr::V4(vip), vni) = (*vip, set.networks[network].vni.0) else { continue };
-                let upstream = upstream(set, facts, view, *network, endpoints.get(id));
+                let upstream = upstream(set, facts, *id, view, *network, endpoints.get(id));
                 for &port in view.requests.ports.keys() {
                     let frontend =
                         Frontend { service: view.name.clone(), vni, port, upstream: upstream.clone() };

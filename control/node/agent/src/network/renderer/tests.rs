@@ -5,6 +5,7 @@ use mesh_core::assignment::{EndpointView, ServiceView};
 use mesh_core::encryption::Stage;
 use mesh_core::id::TaskId;
 use mesh_core::name;
+use mesh_core::object::Expectation;
 use mesh_dataplane::Reachability;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -18,19 +19,23 @@ use crate::samples::{self, BACK, FRONT, HERE, INGRESS, THERE, WEB, address, net}
 pub struct Incremental {
     renderer: NetworkRenderer,
     pub network: Option<DesiredNetwork>,
+    pub now: u64,
 }
 
 impl Incremental {
     /// Updates the network incrementally, and asserts that the result equals a computation from scratch. Returns the
     /// number of DNS names that the incremental update computed.
     pub fn check(&mut self, set: &AssignmentSet, facts: &LocalFacts) -> usize {
-        let (old, new) = self.renderer.render(set, facts);
+        let holds = self.renderer.facts.as_ref().map(|it| it.holds.clone()).unwrap_or_default();
+        let facts = &mut LocalFacts { holds, ..facts.clone() };
+        let (old, new) = self.renderer.render(set, facts, self.now);
         let names = new.names.zones.values().map(|zone| zone.names.len()).sum();
         match old {
             Some(old) => self.network.as_mut().unwrap().replace_part(&old, new),
             None => self.network = Some(new),
         }
-        let DesiredNetwork { gateway, frontends, .. } = NetworkRenderer::default().render(set, facts).1;
+        let DesiredNetwork { gateway, frontends, .. } =
+            NetworkRenderer::default().render(set, facts, self.now).1;
         assert_eq!(self.network, Some(DesiredNetwork { gateway, frontends, ..network(set, set, facts) }));
         let reachable = |set| crate::network::reachability::reachable_down_nodes(set, facts);
         assert_eq!(reachable(&self.renderer.summary), reachable(set));
@@ -113,6 +118,8 @@ fn incremental_network_updates_match_computation_from_scratch() {
                 let network = [FRONT, FRONT, BACK, INGRESS][random.random_range(0..4)];
                 let view = put_endpoint(&mut set, endpoint, service, network);
                 (view.hostname, view.active) = (name, random.random_bool(0.8));
+                view.expectation = [Expectation::None, Expectation::Replaceable, Expectation::Awaited]
+                    [random.random_range(0..3)];
                 view.is_encrypted = network == INGRESS && random.random();
                 (view.leaves, view.node_is_away) = (random.random_bool(0.2), random.random_bool(0.2));
             }

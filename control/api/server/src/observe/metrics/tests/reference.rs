@@ -60,7 +60,7 @@ const LABELS: [(&str, &str); 31] = [
     ),
     (
         "result",
-        "`opened`, `refused`, `unanswered` or `denied`. See [Service map](../guides/service-map.md#what-is-counted).",
+        "`opened`, `refused`, `unanswered`, `denied` or `held`. See [Service map](../guides/service-map.md#what-is-counted).",
     ),
     ("service", "The name of a service. A service has no sample while its value is zero."),
     ("state", "The state of a task or a node."),

@@ -76,8 +76,14 @@ fn write_connections(to: &mut Families<'_>, edges: &[&(Edge, Counts)]) -> fmt::R
     let metric =
         ("mesh_edge_connections", "Number of connection attempts and UDP flows on an edge, by result.");
     write_edge_counters(to, metric, edges, |it| {
-        [("opened", it.opened), ("refused", it.refused), ("unanswered", it.unanswered), ("denied", it.denied)]
-            .map(|(result, count)| (Some(("result", result)), count))
+        [
+            ("opened", it.opened),
+            ("refused", it.refused),
+            ("unanswered", it.unanswered),
+            ("denied", it.denied),
+            ("held", it.held),
+        ]
+        .map(|(result, count)| (Some(("result", result)), count))
     })?;
     let tcp: Vec<_> = edges.iter().copied().filter(|(edge, _)| edge.protocol() == "tcp").collect();
     let metric =

@@ -1,0 +1,99 @@
+//! Tests what a replacement inherits, and when the nodes expect a task.
+
+use super::*;
+use crate::dispatch::{NodeDirectory, full};
+use crate::object::{ContainerStatus, Expectation};
+use crate::port::{Port, Protocol, PublishMode, PublishedPort};
+use crate::store::{Transaction, Write};
+
+/// Returns a service with one task that has run for a minute, and publishes its ports 80 and 81.
+fn serving(order: UpdateOrder, mode: PublishMode) -> (VirtualCluster, ServiceId) {
+    let mut cluster = VirtualCluster::new(1, 7);
+    let mut spec = service_spec("web", 1);
+    spec.update.order = order;
+    let port = |target| PublishedPort { published: Some(target), target, protocol: Protocol::Tcp, mode };
+    spec.endpoint.ports = [80, 81].into_iter().filter_map(Port::new).map(port).collect();
+    let service = cluster.create_service(spec).unwrap();
+    cluster.set_behaviour(Behaviour { stop: secs(10), ..Behaviour::default() });
+    assert_eq!(
+        cluster.run_until(secs(60), |it| it.running(service) == 0 && expects(it)),
+        None,
+        "first start"
+    );
+    (cluster, service)
+}
+
+fn expects(cluster: &VirtualCluster) -> bool {
+    full(&cluster.store, node(1), &NodeDirectory::of(&cluster.store))
+        .endpoints
+        .values()
+        .any(|it| it.expectation != Expectation::None)
+}
+
+fn report_ports(cluster: &mut VirtualCluster, task: TaskId, ports: &[u16]) {
+    let mut task = Task::clone(cluster.store.task(task).unwrap());
+    task.status.container =
+        Some(ContainerStatus { listening: ports.iter().copied().collect(), ..Default::default() });
+    cluster.commit(&Transaction { at: cluster.now, writes: vec![Write::update(task.into())] }).unwrap();
+}
+
+#[test]
+fn task_is_expected_throughout_updates_and_crashes() {
+    for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
+        for mode in [PublishMode::Ingress, PublishMode::Host] {
+            let (mut cluster, service) = serving(order, mode);
+            set_image(&mut cluster, service, NEXT);
+            for _ in 0..5 {
+                assert_eq!(cluster.run_until(secs(60), |it| !expects(it)), None, "{order:?} {mode:?}");
+                let task = cluster.live(service).remove(0);
+                end(&mut cluster, &task, TaskState::Failed);
+            }
+        }
+    }
+}
+
+#[test]
+fn no_task_is_expected_in_crash_loop() {
+    let (mut cluster, service) = serving(UpdateOrder::StopFirst, PublishMode::Ingress);
+    cluster.set_image_behaviour(
+        BAD,
+        Behaviour { ends: Some((secs(1), TaskState::Failed)), ..Behaviour::default() },
+    );
+    set_image(&mut cluster, service, BAD);
+    cluster.run_until(secs(30), |it| !expects(it)).unwrap();
+    assert_eq!(cluster.run_until(secs(120), expects), None);
+}
+
+#[test]
+fn no_task_is_expected_without_replicas_or_node() {
+    let changes: [fn(&mut VirtualCluster, ServiceId); 2] = [
+        |cluster, service| cluster.scale_service(service, 0).unwrap(),
+        |cluster, _| cluster.update_node(node(1), |it| it.availability = Availability::Drain).unwrap(),
+    ];
+    for change in changes {
+        let (mut cluster, service) = serving(UpdateOrder::StopFirst, PublishMode::Ingress);
+        change(&mut cluster, service);
+        cluster.run_until(secs(1), |it| !expects(it)).unwrap();
+        assert_eq!(cluster.run_until(secs(60), expects), None);
+    }
+}
+
+#[test]
+fn replacement_requires_published_ports_on_which_old_task_listens() {
+    for (order, grace) in [(UpdateOrder::StartFirst, Some(secs(600))), (UpdateOrder::StopFirst, None)] {
+        let (mut cluster, service) = serving(order, PublishMode::Ingress);
+        let old = cluster.live(service)[0].id;
+        report_ports(&mut cluster, old, &[9090]);
+        cluster.set_image_behaviour(NEXT, Behaviour { step: secs(10), ..Behaviour::default() });
+        set_image(&mut cluster, service, NEXT);
+        cluster.run_for(secs(1));
+        report_ports(&mut cluster, old, &[80, 9090]);
+        cluster.run_for(secs(1));
+        let assigned =
+            cluster.agent(node(1)).set().tasks.values().find_map(|it| it.succession.clone()).unwrap();
+        assert_eq!(
+            (assigned.ports, assigned.required, assigned.grace),
+            ([80, 9090].into(), [80].into(), grace)
+        );
+    }
+}

@@ -1,0 +1,89 @@
+//! Requests that wait for a replacement task.
+
+use std::time::Duration;
+
+use mesh_process::clock::monotonic_now;
+use mesh_route::Options;
+use mesh_traffic::Counts;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use tokio::net::TcpSocket;
+
+use crate::support::*;
+
+/// Returns a gateway that holds the service `web` for 30 seconds, and the socket of a task that does not listen yet.
+async fn holding() -> (World, TcpSocket) {
+    let (mut world, socket) = (World::new().await, TcpSocket::new_v4().unwrap());
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    world.route("web", HOST, socket.local_addr().unwrap(), Options::default());
+    world.edit("web", |web| web.upstream.hold_until = Some(monotonic_now() + 30_000_000_000));
+    (world, socket)
+}
+
+/// Waits until `requests` more requests are held, and asserts that none has failed.
+async fn wait_until_held(world: &World, requests: u64) {
+    let mut total = Counts::default();
+    soon(async {
+        while total.held < requests {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            total.add(&world.counts());
+        }
+    })
+    .await;
+    assert_eq!((total.held, total.outcomes(true)), (requests, (0, 0)));
+}
+
+#[tokio::test]
+async fn post_waits_for_task_and_then_for_listener() {
+    let (mut world, socket) = holding().await;
+    let post = request("POST /", "Content-Length: 4\r\n") + "body";
+    world.edit("web", |web| web.upstream.backends.clear());
+    let early = open(world.http, &post).await;
+    wait_until_held(&world, 1).await;
+    world.edit("web", |web| web.upstream.backends.push(backend([127, 0, 0, 1].into())));
+    let late = open(world.http, &post).await;
+    wait_until_held(&world, 1).await;
+    let task = Task::serve(socket.listen(8).unwrap());
+    for client in [early, late] {
+        assert_has(&rest(client).await, &["200 OK", "\nbody"]);
+    }
+    let counts = world.counts();
+    assert_eq!((task.take().len(), counts.outcomes(true), counts.retries), (2, (2, 0), 0));
+}
+
+#[tokio::test]
+async fn expired_or_cancelled_hold_fails_with_retry_after() {
+    for expires in [true, false] {
+        let (mut world, _socket) = holding().await;
+        let client = open(world.http, &request("GET /", "")).await;
+        wait_until_held(&world, 1).await;
+        world.edit("web", |web| {
+            web.upstream.backends.retain(|_| expires);
+            web.upstream.hold_until = expires.then(|| monotonic_now() + 300_000_000);
+        });
+        assert_has(&rest(client).await.to_lowercase(), &[" 503 ", "retry-after: 5"]);
+        assert_eq!(world.counts().outcomes(true), (1, 1));
+    }
+}
+
+#[tokio::test]
+async fn request_timeout_applies_during_hold() {
+    let (mut world, _socket) = holding().await;
+    world.edit("web", |web| web.upstream.requests.timeout = Some(Duration::from_millis(100)));
+    assert_eq!(statuses(&world.get("/", "").await), [504]);
+}
+
+#[tokio::test]
+async fn waiting_requests_are_bounded_and_delay_no_other_service() {
+    let (_, files) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, files, files).unwrap();
+    let ((mut world, _socket), other) = (holding().await, Task::start("127.0.0.1:0").await);
+    world.route("other", &format!("{HOST}/other"), other.address, Options::default());
+    let mut waiting = Vec::new();
+    for _ in 0..1024 {
+        waiting.push(open(world.http, &request("GET /", "")).await);
+    }
+    wait_until_held(&world, 1024).await;
+    assert_eq!(statuses(&world.get("/", "").await), [503]);
+    assert_eq!(statuses(&world.get("/other", "").await), [200]);
+    assert_eq!(world.counts().outcomes(true), (2, 1), "the other requests still wait");
+}
