@@ -51,6 +51,7 @@ mod grpc;
 mod harness;
 mod health;
 mod helpers;
+mod hold;
 mod host_shutdown;
 mod images;
 mod ingress;

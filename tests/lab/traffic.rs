@@ -57,8 +57,8 @@ fn connect(to: SocketAddrV4) -> io::Result<TcpStream> {
 
 /// Sends an HTTP GET with `Connection: close` on an open connection and returns the body. Fails unless the status is
 /// 200.
-pub fn request(stream: &mut TcpStream, to: SocketAddrV4, path: &str) -> io::Result<String> {
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: {to}\r\nConnection: close\r\n\r\n")?;
+pub fn request(stream: &mut TcpStream, host: impl std::fmt::Display, path: &str) -> io::Result<String> {
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n")?;
     read_body(stream)
 }
 
