@@ -22,10 +22,10 @@ mod servers;
 
 /// A timeout that outlasts every hold in these tests.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(100);
-const HOST: &str = "web.example.test";
+pub const HOST: &str = "web.example.test";
 
 /// Sends one request on a new connection.
-fn fetch(to: SocketAddrV4) -> io::Result<String> {
+pub fn fetch(to: SocketAddrV4) -> io::Result<String> {
     let mut stream = TcpStream::connect_timeout(&to.into(), CLIENT_TIMEOUT)?;
     stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
     request(&mut stream, HOST, "/")
@@ -147,7 +147,7 @@ fn assert_refused<T: std::fmt::Debug>(result: io::Result<T>) {
 #[ignore = "slow"]
 fn hold_is_shown_and_expires_without_meshd() {
     let options = format!("--restart-delay 1h --allow-from caller -p {HOST}:80/http");
-    let (lab, caller, web) = caller_and_web("hold-expiry", &options);
+    let (lab, caller, web) = caller_and_web("hexpiry", &options);
     let denied = start(&lab, "denied", 1, "");
     crash(&lab);
     wait_for_state(&lab, "holding");
@@ -174,7 +174,7 @@ fn hold_is_shown_and_expires_without_meshd() {
 #[test]
 #[ignore = "slow"]
 fn open_connection_to_request_proxy_waits_for_restart() {
-    let (lab, caller, web) = caller_and_web("hold-proxy", "--protocol 80/http -e WHOAMI_START_DELAY=3s");
+    let (lab, caller, web) = caller_and_web("hproxy", "--protocol 80/http -e WHOAMI_START_DELAY=3s");
     let mut stream = inside(&lab, &caller, || TcpStream::connect(web)).unwrap();
     let before = whoami_on(&mut stream).unwrap();
     lab.must("service update -d --force web");
@@ -186,7 +186,7 @@ fn open_connection_to_request_proxy_waits_for_restart() {
 #[test]
 fn start_first_update_fails_if_task_never_listens() {
     let options = "--update-order start-first --container-label mesh.start-grace=8s";
-    let (lab, caller, web) = caller_and_web("hold-deaf", options);
+    let (lab, caller, web) = caller_and_web("hdeaf", options);
     let old = task_ids(&lab, "web");
     let failed = thread::scope(|scope| {
         let update = scope.spawn(|| lab.ctl(&["service", "update", "--env-add", "WHOAMI_PORT=81", "web"]));
@@ -205,7 +205,7 @@ fn start_first_update_fails_if_task_never_listens() {
 #[ignore = "slow"]
 fn canary_that_never_listens_is_rolled_back() {
     let options = "--replicas 2 --container-label mesh.start-grace=5s --update-failure-action rollback";
-    let (lab, caller, web) = caller_and_web("hold-canary", options);
+    let (lab, caller, web) = caller_and_web("hcanary", options);
     for order in ["start-first", "stop-first"] {
         lab.must(&format!(
             "service update -d --update-order {order} --update-canary 50% --update-canary-auto --env-add WHOAMI_PORT=81 web"

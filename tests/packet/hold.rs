@@ -26,7 +26,7 @@ fn holding(backends: &[u32]) -> World {
     let hold_until = world.loaded.clock.now() + 30 * SECOND;
     let vip = Frontend { hold_until, policy: POLICY, ..world.frontend(0, backends) };
     world.put(map::VIPS, EndpointKey { vni: BLUE, address: ip(VIP) }, vip);
-    world.guard(BOB, &policy_of(POLICY, "db", &[(Label::Allow, "app:80,app:80/udp")]));
+    world.guard(BOB, &policy_of(POLICY, "db", &[(Label::Allow, "app:80,app:81/udp")]));
     world.set_service(ANN, "app", 0);
     world.publish(8080, 80, TCP, backends);
     world.change_ports(|port| Frontend { hold_until, ..port });
@@ -58,7 +58,7 @@ fn flows_without_backend_are_dropped_until_deadline() {
     let mut world = holding(&[]);
     world.age(29);
     world.task(ANN_IF, &syn(CALLER, VIP_PORT)).dropped(DropReason::Held);
-    world.task(ANN_IF, &udp(CALLER, VIP_PORT)).dropped(DropReason::Held);
+    world.task(ANN_IF, &udp(CALLER, "10.0.1.100:81")).dropped(DropReason::Held);
     world.uplink(&syn(CLIENT, PUBLISHED)).dropped(DropReason::Held);
     assert_eq!(world.flows(), (0, 0));
     assert_eq!(held_and_failed(&mut world), [3, 0]);

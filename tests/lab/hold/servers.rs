@@ -24,7 +24,7 @@ fn postgres(name: &str, options: &str) -> Lab {
 #[test]
 #[ignore = "slow"]
 fn psql_is_not_refused_while_postgres_is_updated() {
-    let lab = postgres("hold-psql", "");
+    let lab = postgres("hpsql", "");
     let client = r#"meshctl service create -q --name client --network net --constraint node.hostname==n1 postgres:15 \
         sh -c 'while :; do psql -h db -U postgres -Atc "SELECT pg_postmaster_start_time()" 2>&1; done'"#;
     lab.shell("/", client).ok();
@@ -56,7 +56,7 @@ fn psql_is_not_refused_while_postgres_is_updated() {
 fn timed_out_shell_check_ends_no_postgres_session() {
     let check = "--health-cmd '[ ! -e /data/slow ] || sleep 60 | cat' --health-interval 1s --health-timeout 1s \
                  --health-retries 1000";
-    let lab = postgres("hold-check", check);
+    let lab = postgres("hcheck", check);
     let session =
         r"meshctl exec db.1 psql -h 127.0.0.1 -U postgres -c '\! touch /data/slow' -c 'SELECT pg_sleep(8)'";
     lab.shell("/", session).ok();
@@ -67,7 +67,7 @@ fn timed_out_shell_check_ends_no_postgres_session() {
 #[test]
 #[ignore = "needs etcd"]
 fn etcd_members_form_cluster_after_all_are_replaced() {
-    let lab = lab_with_network("hold-etcd");
+    let lab = lab_with_network("hetcd");
     let dir = tempfile::tempdir().unwrap();
     let script = r#"
         mkdir -p root/bin

@@ -289,6 +289,7 @@ fn exit_code_and_container_id_are_stored() {
         Event::Statuses { node: node(1), session, number: 1, statuses: vec![(task.id, status.clone())] };
     let actions = leader.step(event, now, &mut entropy);
     settle(&mut leader, &mut store, actions, now, &mut entropy);
+    status.container.as_mut().unwrap().listening = (1..).take(crate::object::LISTENING_MAX).collect();
     assert_eq!(store.task(task.id).unwrap().status, status);
     assert_eq!(store.slot_tasks(task.service, 1).count(), 2, "a replacement task should exist");
 }
