@@ -30,8 +30,8 @@ pub struct ImageOptions {
     pub login: Option<Login>,
     /// Whether to store the image name as it is, instead of pinning it to a digest.
     pub no_resolve: bool,
-    /// The stack deployment that the request belongs to, from its plan.
-    pub deployment: Option<u64>,
+    /// Whether to give up the service's digest even if the image's name is unchanged.
+    pub refresh: bool,
 }
 
 impl ImageOptions {
@@ -42,15 +42,15 @@ impl ImageOptions {
         Self {
             login: container.and_then(|it| ConfigFile::of_user().find(&it.image)),
             no_resolve,
-            deployment: None,
+            refresh: false,
         }
     }
 
     /// Returns the query parameters for these options, preceded by `separator`, or an empty string for the defaults.
     fn query(&self, separator: char) -> String {
-        let deployment = self.deployment.map(|id| format!("&deployment={id}")).unwrap_or_default();
+        let refresh = if self.refresh { "&refreshImage=1" } else { "" };
         let image = if self.no_resolve { "&noResolveImage=1" } else { "" };
-        format!("{image}{deployment}").replacen('&', &separator.to_string(), 1)
+        format!("{image}{refresh}").replacen('&', &separator.to_string(), 1)
     }
 }
 
@@ -213,11 +213,6 @@ impl Client {
         self.list("/networks?", filters).await
     }
 
-    /// Sends `GET /networks/ID`.
-    pub async fn network(&self, reference: &str) -> Result<Network, CliError> {
-        self.http.get(&format!("/networks/{}", percent_encode(reference))).await
-    }
-
     /// Sends `POST /networks/create`.
     pub async fn create_network(&self, request: &NetworkCreate) -> Result<NetworkCreated, CliError> {
         self.http.with_timeout(self.http.post("/networks/create", request)).await
@@ -306,21 +301,9 @@ impl Client {
         self.http.post::<Value>(&path, &Value::Null).await.map(|_| ())
     }
 
-    /// Sends `POST /mesh/v1/networks/ID/attachable`.
-    pub async fn set_attachable(&self, name: &str, value: bool) -> Result<(), CliError> {
-        let path = format!("/mesh/v1/networks/{}/attachable?value={value}", percent_encode(name));
-        self.http.post::<Value>(&path, &Value::Null).await.map(drop)
-    }
-
     /// Sends `POST /mesh/v1/services/ID/run`.
     pub async fn run_job(&self, id: &str) -> Result<JobStatus, CliError> {
         self.http.post(&format!("/mesh/v1/services/{}/run", percent_encode(id)), &Value::Null).await
-    }
-
-    /// Sends `POST /mesh/v1/volumes/NAME/share`.
-    pub async fn share_volume(&self, name: &str) -> Result<(), CliError> {
-        let path = format!("/mesh/v1/volumes/{}/share", percent_encode(name));
-        self.http.post::<Value>(&path, &Value::Null).await.map(drop)
     }
 
     /// Sends `DELETE /services/ID`.
@@ -342,18 +325,6 @@ impl Client {
     pub async fn create_content(&self, kind: ContentKind, spec: &ContentSpec) -> Result<String, CliError> {
         let path = format!("/{}/create", kind.collection());
         self.http.post::<CreateResponse>(&path, spec).await.map(|made| made.id)
-    }
-
-    /// Sends `POST /secrets/ID/update` or `POST /configs/ID/update`.
-    pub async fn update_content(
-        &self,
-        kind: ContentKind,
-        id: &str,
-        version: u64,
-        spec: &ContentSpec,
-    ) -> Result<(), CliError> {
-        let path = format!("/{}/{}/update?version={version}", kind.collection(), percent_encode(id));
-        self.http.post::<Value>(&path, spec).await.map(|_| ())
     }
 
     /// Sends `DELETE /secrets/ID` or `DELETE /configs/ID`.

@@ -1,5 +1,7 @@
 //! The error type of all commands. Each error has a one-line message and an exit status.
 
+use mesh_api::engine::ErrorCode;
+
 /// An error from a meshctl command.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
@@ -7,10 +9,11 @@ pub enum CliError {
     #[error("{0}")]
     Usage(String),
     /// The daemon returned an error.
-    #[error("Error response from daemon: {message}{}", hint(message))]
+    #[error("Error response from daemon: {message}{}", code.and_then(hint).map(|it| format!(" ({it})")).unwrap_or_default())]
     Daemon {
         /// The HTTP status code.
         status: u16,
+        code: Option<ErrorCode>,
         /// The message from the response body.
         message: String,
     },
@@ -51,9 +54,6 @@ pub enum CliError {
     /// Any other failure, with a message for the user.
     #[error("{0}")]
     Failed(String),
-    /// A task has failed, and the restart policy allows no replacement.
-    #[error("task {task_id} failed and will not be restarted: {error}")]
-    TaskFailed { task_id: String, error: String },
     /// The command stopped waiting for a change, which continues in the background.
     #[error("{what} after {seconds} s; the operation continues in the background: {hint}")]
     TimedOut {
@@ -92,72 +92,66 @@ impl CliError {
         matches!(self, Self::Daemon { status: 404, .. })
     }
 
-    /// Converts the daemon's "not found" error for `name` to [`CliError::NoSuch`], whose message matches Docker's.
+    /// Returns the code of the daemon's error. A Docker Engine's errors have none.
+    pub fn code(&self) -> Option<ErrorCode> {
+        if let Self::Daemon { code, .. } = self { *code } else { None }
+    }
+
+    /// Converts the daemon's "not found" error for a request that names only `name` to
+    /// [`CliError::NoSuch`], whose message matches Docker's.
     /// Returns other errors unchanged.
     pub fn or_no_such(self, kind: &'static str, name: &str) -> Self {
-        match self {
-            Self::Daemon { status: 404, message } if message.ends_with(&format!("{name} not found")) => {
-                Self::NoSuch { kind, name: name.to_owned() }
-            }
-            other => other,
-        }
+        if self.is_not_found() { Self::NoSuch { kind, name: name.to_owned() } } else { self }
     }
 }
 
-/// Hints to append to common daemon errors, as pairs of a message substring and its hint. The first match wins.
-const HINTS: [(&str, &str); 22] = [
-    ("name conflicts with an existing object", "choose another name, or remove the existing object first"),
-    ("update out of sequence", "the object was modified concurrently; try again"),
-    (
-        "is already in use by service",
-        "publish a different port, or remove the port from the other service first",
-    ),
-    (
-        "is in use by the following service",
-        "first remove the secret or config from the service with `meshctl service update`",
-    ),
-    (
-        "only updates to Labels are allowed",
-        "secrets and configs are immutable; give the changed secret or config a new `name` in the Compose \
-         file",
-    ),
-    (
-        "is in use by service",
-        "remove the service, or detach it from the network with `meshctl service update --network-rm`",
-    ),
-    ("is not down and can't be removed", "stop meshd on that node first, or use --force"),
-    (
-        "could not find an available IP",
-        "remove services that are not needed, or use a network with a larger --subnet",
-    ),
-    ("This node is already part of a swarm", "leave it first: `meshctl swarm leave`"),
-    (
-        "It must be demoted to worker before removal",
-        "run `meshctl node demote` first, or use --force if the manager is permanently lost",
-    ),
-    ("attempting to demote the last manager", "promote another node first: `meshctl node promote`"),
-    ("would result in a loss of quorum", "start the unreachable managers, or promote another node first"),
-    (
-        "The swarm does not have a leader",
-        "check `meshctl info` on each manager; if a majority is permanently lost, run `meshctl swarm init \
-         --force-new-cluster --dry-run` on a surviving manager to preview the recovery",
-    ),
-    ("to connect this node to swarm and try again", "run `meshctl swarm init` or `meshctl swarm join`"),
-    ("Worker nodes can't be used", "run the command on a manager; `meshctl info` lists their addresses"),
-    (
-        "Timeout was reached before node joined",
-        "check progress with `meshctl info`, or cancel the join with `meshctl swarm leave`",
-    ),
-    ("needs to be unlocked before it can be used", "run `meshctl swarm unlock`"),
-    ("invalid key provided", "run `meshctl swarm unlock-key` on an unlocked manager to display the key"),
-    ("the backup has the nodes", "specify one of these nodes"),
-    (" not found", "use the `ls` subcommand to list existing objects"),
-    ("is ambiguous", "specify the full ID"),
-    (
-        "cannot rejoin the cluster",
-        "this host also needs a route to the address; without IPv4, specify the manager's IPv6 address",
-    ),
-];
+/// Returns the advice to append to an error of the daemon.
+fn hint(code: ErrorCode) -> Option<&'static str> {
+    Some(match code {
+        ErrorCode::NameTaken => "choose another name, or remove the existing object first",
+        ErrorCode::OutOfSequence => "the object was modified concurrently; try again",
+        ErrorCode::PortTaken => "publish a different port, or remove the port from the other service first",
+        ErrorCode::ContentInUse => {
+            "first remove the secret or config from the service with `meshctl service update`"
+        }
+        ErrorCode::Immutable => {
+            "secrets and configs are immutable; give the changed secret or config a new `name` in the Compose \
+         file"
+        }
+        ErrorCode::NetworkInUse => {
+            "remove the service, or detach it from the network with `meshctl service update --network-rm`"
+        }
+        ErrorCode::NodeNotDown => "stop meshd on that node first, or use --force",
+        ErrorCode::AddressesExhausted => {
+            "remove services that are not needed, or use a network with a larger --subnet"
+        }
+        ErrorCode::AlreadyMember => "leave it first: `meshctl swarm leave`",
+        ErrorCode::NodeIsManager => {
+            "run `meshctl node demote` first, or use --force if the manager is permanently lost"
+        }
+        ErrorCode::LastManager => "promote another node first: `meshctl node promote`",
+        ErrorCode::QuorumLoss => "start the unreachable managers, or promote another node first",
+        ErrorCode::NoLeader => {
+            "check `meshctl info` on each manager; if a majority is permanently lost, run `meshctl swarm init \
+         --force-new-cluster --dry-run` on a surviving manager to preview the recovery"
+        }
+        ErrorCode::NoCluster => "run `meshctl swarm init` or `meshctl swarm join`",
+        ErrorCode::NotManager => "run the command on a manager; `meshctl info` lists their addresses",
+        ErrorCode::JoinTimeout => {
+            "check progress with `meshctl info`, or cancel the join with `meshctl swarm leave`"
+        }
+        ErrorCode::Locked => "run `meshctl swarm unlock`",
+        ErrorCode::WrongKey => "run `meshctl swarm unlock-key` on an unlocked manager to display the key",
+        ErrorCode::NotFound => "use the `ls` subcommand to list existing objects",
+        ErrorCode::Ambiguous => "specify the full ID",
+        ErrorCode::RejoinTimeout => {
+            "this host also needs a route to the address; without IPv4, specify the manager's IPv6 address"
+        }
+        ErrorCode::NoSuchContainer | ErrorCode::NoSuchImage | ErrorCode::OpensAccess | ErrorCode::Unknown => {
+            return None;
+        }
+    })
+}
 
 /// Formats the message for a failed connection to `host`, with advice that depends on the cause.
 fn connect_failure(host: &str, reason: &std::io::Error) -> String {
@@ -183,16 +177,6 @@ fn connect_failure(host: &str, reason: &std::io::Error) -> String {
     )
 }
 
-/// Returns the hint for a daemon error, formatted as `" (HINT)"`, or an empty string if there is no hint.
-fn hint(message: &str) -> String {
-    // Show no hint for "executable file not found", which refers to a program in the container. The message would
-    // otherwise match the "not found" hint, which suggests listing objects with `ls`.
-    let found = HINTS
-        .iter()
-        .find(|(fragment, _)| message.contains(fragment) && !message.contains("executable file not found"));
-    found.map(|(_, hint)| format!(" ({hint})")).unwrap_or_default()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -202,7 +186,11 @@ mod tests {
     }
 
     fn daemon_error(status: u16, message: &str) -> CliError {
-        CliError::Daemon { status, message: message.to_owned() }
+        CliError::Daemon {
+            status,
+            code: message.ends_with("not found").then_some(ErrorCode::NotFound),
+            message: message.to_owned(),
+        }
     }
 
     #[test]
@@ -222,8 +210,8 @@ mod tests {
     fn http_404_for_requested_object_is_reported_as_no_such_object() {
         let error = daemon_error(404, "service web not found").or_no_such("service", "web");
         assert_eq!(error.to_string(), "no such service: web");
-        let other = daemon_error(404, "network back not found").or_no_such("service", "web");
-        assert!(other.is_not_found(), "a missing network must not be reported as a missing service");
+        let other = daemon_error(503, "no leader").or_no_such("service", "web");
+        assert!(matches!(other, CliError::Daemon { .. }));
     }
 
     #[test]

@@ -170,7 +170,7 @@ impl HttpClient {
         let mut steps = Vec::new();
         while let Some(step) = lines.next::<Progress>().await? {
             if !step.error.is_empty() {
-                return Err(CliError::Daemon { status: 500, message: step.error });
+                return Err(CliError::Daemon { status: 500, code: None, message: step.error });
             }
             steps.push(step);
         }
@@ -296,9 +296,9 @@ impl HttpClient {
         let status = response.status().as_u16();
         match self.collect(response).await {
             Ok(bytes) => {
-                let message = decode::<ErrorResponse>(&bytes).map(|error| error.message).unwrap_or_default();
+                let ErrorResponse { message, code } = decode(&bytes).unwrap_or_default();
                 let message = if message.is_empty() { format!("HTTP status {status}") } else { message };
-                CliError::Daemon { status, message }
+                CliError::Daemon { status, code, message }
             }
             Err(error) => error,
         }

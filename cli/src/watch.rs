@@ -1,9 +1,10 @@
-//! Watches cluster objects (`GET /mesh/v1/watch`). Reopens the watch if the connection is lost, the daemon restarts or
+//! Follows a stream such as `GET /mesh/v1/watch`. Reopens the watch if the connection is lost, the daemon restarts or
 //! the cluster temporarily has no leader.
 
 use std::time::Duration;
 
-use mesh_api::mesh::WatchEvent;
+use mesh_api::engine::ErrorCode;
+use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
 use crate::client::Client;
@@ -25,10 +26,10 @@ const NO_DAEMON_LIMIT: Duration = Duration::from_secs(3);
 ///
 /// The watch is reopened after temporary errors (see [`retry_limit`]). A reopened watch starts with a full snapshot, so
 /// `on_event` can see an object again.
-pub async fn watch_until<T>(
+pub async fn watch_until<E: DeserializeOwned, T>(
     client: &Client,
     path: &str,
-    mut on_event: impl FnMut(WatchEvent) -> Result<Option<T>, CliError>,
+    mut on_event: impl FnMut(E) -> Result<Option<T>, CliError>,
 ) -> Result<T, CliError> {
     let mut last_event = Instant::now();
     loop {
@@ -49,14 +50,14 @@ pub async fn watch_until<T>(
 
 /// Opens an event stream without retrying, and passes each event to `on_event`. Stops when `on_event` returns `Some`.
 /// Returns `None` if the stream ends first.
-async fn watch_once<T>(
+async fn watch_once<E: DeserializeOwned, T>(
     client: &Client,
     path: &str,
     last_event: &mut Instant,
-    on_event: &mut impl FnMut(WatchEvent) -> Result<Option<T>, CliError>,
+    on_event: &mut impl FnMut(E) -> Result<Option<T>, CliError>,
 ) -> Result<Option<T>, CliError> {
     let mut lines = client.http().json_lines(path).await?;
-    while let Some(event) = lines.next::<WatchEvent>().await? {
+    while let Some(event) = lines.next::<E>().await? {
         *last_event = Instant::now();
         if let Some(found) = on_event(event)? {
             return Ok(Some(found));
@@ -68,7 +69,7 @@ async fn watch_once<T>(
 /// Returns how long to keep retrying after `error`, or `None` if the error is permanent.
 fn retry_limit(error: &CliError) -> Option<Duration> {
     match error {
-        CliError::Daemon { message, .. } if message.contains("is not a swarm manager") => None,
+        CliError::Daemon { code: Some(ErrorCode::NoCluster | ErrorCode::NotManager), .. } => None,
         CliError::Daemon { status: 503, .. } | CliError::ConnectionLost { .. } => Some(NO_LEADER_LIMIT),
         CliError::Unreachable { .. } => Some(NO_DAEMON_LIMIT),
         _ => None,
@@ -81,12 +82,10 @@ mod tests {
 
     #[test]
     fn watch_request_is_retried_only_after_temporary_error() {
-        let daemon = |status, message: &str| CliError::Daemon { status, message: message.to_owned() };
-        assert_eq!(retry_limit(&daemon(503, "The swarm does not have a leader.")), Some(NO_LEADER_LIMIT));
-        assert_eq!(retry_limit(&daemon(404, "service web not found")), None);
-        let worker =
-            "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state.";
-        assert_eq!(retry_limit(&daemon(503, worker)), None);
+        let daemon = |status, code| CliError::Daemon { status, code: Some(code), message: String::new() };
+        assert_eq!(retry_limit(&daemon(503, ErrorCode::NoLeader)), Some(NO_LEADER_LIMIT));
+        assert_eq!(retry_limit(&daemon(404, ErrorCode::NotFound)), None);
+        assert_eq!(retry_limit(&daemon(503, ErrorCode::NotManager)), None);
         assert_eq!(retry_limit(&CliError::AlreadyReported), None);
     }
 }

@@ -103,6 +103,7 @@ tmpfs=false lab_part disks '' backup:: disks:: recovery:: state_files::
 tmpfs=false lab_part volumes '' volume
 lab_part updates clients proxies:: updates::
 lab_part hold clients hold::
+lab_part releases clients releases::
 lab_part canaries '' canary::
 lab_part canary-matrix clients canary_matrix::
 lab_part stack '' stack:: stack_build::

@@ -141,7 +141,7 @@ fn healthy_canary_passes_analysis_despite_dependency_outages() {
         for release in 0..count(1, 8) {
             let has_outage = release % 2 == 0;
             let begin_outage = || lab.must("service update --allow-from-add none db");
-            let end_outage = || lab.must("service update --label-rm mesh.allow db");
+            let end_outage = || lab.must("service update --label-rm mesh.allow --confirm-opening db");
             has_outage.then(begin_outage);
             lab.must(&format!("service update -d --env-add RELEASE={release} web"));
             if has_outage {

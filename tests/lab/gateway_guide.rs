@@ -63,7 +63,7 @@ fn hosts_move_from_traefik_through_the_fallback() {
     std::fs::write(dir.path().join("traefik.yaml"), stack).unwrap();
     std::fs::write(dir.path().join("tls.yaml"), block_after("`tls.yaml`")).unwrap();
     run(block_after("create a self-signed one").trim_start_matches('$'));
-    run("meshctl stack deploy --resolve-image never -c traefik.yaml edge");
+    run("meshctl stack deploy --detach --resolve-image never -c traefik.yaml edge");
     let wait_for_issuer = |file: &str| {
         let root = dir.path().join(file).display().to_string();
         lab.wait(file, || {

@@ -79,6 +79,7 @@ mod proxies;
 mod reach;
 mod recovery;
 mod registry;
+mod releases;
 mod requests;
 mod reset;
 mod resolvers;

@@ -131,32 +131,36 @@ fn other_node_stays_refused_after_reboot_without_probes() {
 #[test]
 fn restricted_ports_open_only_on_request() {
     let (lab, dir) = (Lab::up("private", 1), tempfile::tempdir().unwrap());
-    let deploy = |name: &str, port: u16, labels: &str| {
+    let deploy = |name: &str, port: u16, labels: &str, flags: &str| {
         let service = format!(
             "image: 'mesh/whoami:1', ports: ['{port}:80', '127.0.0.1:81:81'], deploy: {{labels: {{{labels}}}}}"
         );
         std::fs::write(dir.path().join("compose.yaml"), format!("services: {{{name}: {{{service}}}}}"))
             .unwrap();
-        lab.shell(&dir, "meshctl stack deploy --prune --confirm-blocking -c compose.yaml s")
+        lab.shell(
+            &dir,
+            &format!("meshctl stack deploy -d --prune --confirm-blocking {flags} -c compose.yaml s"),
+        )
     };
     let is_private = |port: u16| lab.must("service ls").contains(&format!("127.0.0.1:{port}->80/tcp"));
-    deploy("db", 8080, "").ok();
+    deploy("db", 8080, "", "").ok();
     lab.must(
         "service update -d --label-add mesh.loopback-ports=81/tcp,8080/tcp --allow-client-add 127.0.0.1 s_db",
     );
-    let kept = deploy("db", 8080, "");
-    assert!(is_private(8080) && kept.stderr.contains("s_db keeps 8080/tcp on 127.0.0.1"), "{kept:?}");
-    assert!(lab.must("service inspect s_db").contains("mesh.clients"));
-    deploy("db", 9090, "").ok();
-    assert!(is_private(9090));
-    let renamed = deploy("database", 9090, "");
-    assert!(
-        renamed.code == 1 && renamed.stderr.contains("9090/tcp moves here from service s_db"),
-        "{renamed:?}"
-    );
-    deploy("db", 9090, "mesh.loopback-ports: (unset)").ok();
+    for (name, port) in [("db", 8080), ("db", 9090), ("database", 8080)] {
+        let refused = deploy(name, port, "", "");
+        let names_both = ["only on 127.0.0.1", "mesh.clients"].iter().all(|it| refused.stderr.contains(it));
+        assert!(refused.code == 1 && names_both && is_private(8080), "{refused:?}");
+    }
+    let docker =
+        format!("docker -H unix://{} service update -d --label-rm mesh.clients", lab.socket(1).display());
+    let refused = lab.shell(&dir, &format!("{docker} s_db"));
+    let label = refused.stderr.split_whitespace().last().unwrap();
+    assert!(refused.code == 1 && label.starts_with("mesh.confirm-opening="), "{refused:?}");
+    lab.shell(&dir, &format!("{docker} --label-add {label} s_db")).ok();
+    deploy("db", 9090, "", "--confirm-opening").ok();
     assert!(lab.must("service ls").contains("*:9090->80/tcp, 127.0.0.1:81->81/tcp"));
-    deploy("db", 8080, "mesh.loopback-ports: 8080/tcp").ok();
-    lab.must("stack rollback -d s");
+    deploy("db", 8080, "mesh.loopback-ports: 8080/tcp", "").ok();
+    lab.must("stack rollback -d --to 2 s");
     assert!(is_private(9090));
 }

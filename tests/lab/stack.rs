@@ -35,7 +35,7 @@ const CHANGED: [&str; 5] = ["shop_proxy", "shop_web", "shop_app", "shop_orders",
 pub const SERVERS: [(&str, u16); 6] =
     [("proxy", 80), ("web", 3000), ("app", 8000), ("orders", 50051), ("cache", 6379), ("db", 5432)];
 /// The command that deploys the shop without the shutdown recipes, up to the stack's name.
-pub const DEPLOY: &str = "meshctl stack deploy --detach=false -c docs/examples/stack/compose.yaml";
+pub const DEPLOY: &str = "meshctl stack deploy -c docs/examples/stack/compose.yaml";
 /// The option that adds the shutdown recipes.
 pub const RECIPES: &str = "-c docs/examples/stack/graceful.yaml";
 /// The connections that the example shop makes.

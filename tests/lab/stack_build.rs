@@ -78,7 +78,7 @@ fn check_releases(lab: &Lab, deploy: &str) {
     let before = state();
     for command in [deploy, "meshctl stack deploy"] {
         let again = laptop.run(&format!("cd site/libs; {command} --detach")).0.ok();
-        assert!(again.ends_with("Service site_web is up to date\n"), "{again}");
+        assert!(again.contains("Stack site is up to date with revision 2"), "{again}");
     }
     let (planted, _) = laptop.run("cd site/libs; chown 54321 ../compose.yaml; meshctl stack diff");
     assert!(planted.stderr.contains("belongs to another user"), "{planted:?}");
@@ -88,7 +88,7 @@ fn check_releases(lab: &Lab, deploy: &str) {
 
     let (crashed, _) = release("crash");
     assert!(crashed.code == 1 && crashed.stderr.contains("output: crash"), "{crashed:?}");
-    assert!(crashed.stdout.contains("Removing config site_page\n"), "{crashed:?}");
+    assert!(crashed.stderr.contains("site_web runs revision 2\n"), "{crashed:?}");
     lab.must("stack rollback site");
     wait_for_page(lab, "two");
     // The tag still names the failed release.
@@ -103,6 +103,33 @@ fn check_releases(lab: &Lab, deploy: &str) {
 #[test]
 fn release_sends_only_changed_layers() {
     check_releases(&Lab::up("build", 2), "meshctl stack deploy --build --builder buildah");
+}
+
+/// The deployer connects to a manager that is not the leader.
+#[test]
+#[ignore = "slow"]
+fn deployer_builds_releases_and_rolls_back() {
+    let lab =
+        Lab::with_env("deployer", &["--nodes", "2", "--managers", "2"], &[("MESHD_TLS_ADDR", "0.0.0.0")]);
+    let laptop = Laptop::new(&lab);
+    let deploy = "meshctl stack deploy --build --builder buildah";
+    laptop.run(&format!("{PROJECT}; echo one >index.html; {deploy}")).0.ok();
+    crate::team::add_user(&lab, laptop.dir.path(), ("ci", "deployer --stack site"), 2, "meshctl");
+    let as_deployer = |script: &str| {
+        let connect = "meshctl() { command meshctl -H tcp://192.0.2.12 --cert-path ../ci \"$@\"; }";
+        lab.client(|| laptop.run(&format!("cd site; {connect}; {script}")).0)
+    };
+    let tagged = || lab.api(1, "/images/site-web/json")["Id"].take();
+    let before = tagged();
+    as_deployer(&format!("echo two >index.html; {deploy}")).ok();
+    wait_for_page(&lab, "two");
+    assert_eq!(tagged(), before);
+    let crashed = as_deployer(&format!("echo crash >index.html; {deploy}"));
+    assert!(crashed.code == 1 && crashed.stderr.contains("output: crash"), "{crashed:?}");
+    as_deployer("for verb in history ps services logs 'rollback --to 1'; do meshctl stack $verb; done").ok();
+    wait_for_page(&lab, "one");
+    let refused = as_deployer("sed -i s/8080/8081/ compose.override.yaml; meshctl stack deploy");
+    assert!(refused.code == 1 && refused.stderr.contains("cannot change the ports"), "{refused:?}");
 }
 
 #[test]

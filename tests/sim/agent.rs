@@ -283,6 +283,7 @@ impl Agent {
             .map(|(id, local)| {
                 local.reported = Reported::Sent(number);
                 let status = TaskStatus {
+                    cause: None,
                     state: local.state,
                     timestamp: Timestamp(now),
                     message: String::new(),

@@ -37,7 +37,7 @@ pub fn next_request(
     rng: &mut Rng,
     number: u64,
 ) -> Option<(Op, Option<u128>, Transaction)> {
-    let services: Vec<_> = store.services().cloned().collect();
+    let services: Vec<_> = store.services().filter(|it| it.spec.stack().is_none()).cloned().collect();
     let networks: Vec<_> = store.networks().filter(|network| !network.spec.ingress).cloned().collect();
     let built = match rng.under(100) {
         0..30 if services.len() < 8 => new_service(store, now, rng, number),
@@ -57,6 +57,7 @@ pub fn next_request(
             remove_network(store, id, now).map(|tx| (Op::Other, Some(id.bits()), tx))
         }
         84..92 => return set_availability(store, now, rng),
+        92..98 => return Some((Op::Other, None, crate::stack::next_change(store, now, rng, number)?)),
         _ => return None,
     };
     built.ok()
@@ -117,8 +118,7 @@ pub fn new_service(store: &Store, now: Timestamp, rng: &mut Rng, number: u64) ->
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         registry_login: mesh_core::secret::SecretString::default(),
-        legacy_networks: false,
-        network_options: [].into(),
+        spelling: mesh_core::spec::Spelling::default(),
     };
     let (id, transaction) = create_service(store, spec, now, rng)?;
     Ok((Op::MakeService(id, name), None, transaction))

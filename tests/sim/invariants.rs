@@ -32,6 +32,8 @@ pub enum Violation {
     Duplicate { what: String, one: String, other: String },
     #[error("manager {manager} stopped: {reason}")]
     Stopped { manager: u64, reason: String },
+    #[error("the stack is inconsistent: {what}")]
+    Stack { what: &'static str },
     #[error("the run panicked; see the panic message above")]
     Panic,
     #[error("managers {manager} and {other} disagree on the Raft membership at index {index}")]
@@ -93,6 +95,7 @@ impl Invariants {
         }
         self.digests.insert(index, (digest, manager));
         self.check_ids(store)?;
+        crate::stack::check(store).map_err(|what| Violation::Stack { what })?;
         check_allocations(store)
     }
 

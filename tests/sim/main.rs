@@ -22,6 +22,7 @@ mod quiescence;
 mod report;
 mod rng;
 mod sessions;
+mod stack;
 mod world;
 
 use std::sync::Mutex;

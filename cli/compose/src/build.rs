@@ -1,5 +1,7 @@
 //! Converts the `build` sections of a project into arguments that both `docker build` and `buildah build` accept.
 
+mod order;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -149,7 +151,9 @@ pub fn replace_with_images(file: &mut Fields, stack: &str) -> BTreeMap<String, I
     images
 }
 
-/// Returns one build for each image of `file`. Fails if a key cannot be honoured, or if two builds of an image differ.
+/// Returns one build for each image of `file`, after the builds of its base images.
+///
+/// Fails if a key cannot be honoured, or if two builds of an image differ.
 pub fn builds(file: &Fields, stack: &str, context: &LoadContext) -> Result<Vec<Build>, ComposeError> {
     let mut builds: Vec<Build> = Vec::new();
     let services = file.get("services").and_then(Value::as_object).into_iter().flatten();
@@ -170,7 +174,7 @@ pub fn builds(file: &Fields, stack: &str, context: &LoadContext) -> Result<Vec<B
             None => builds.push(build),
         }
     }
-    Ok(builds)
+    order::bases_first(builds, context)
 }
 
 fn convert(image: &str, service: &Value, context: &LoadContext) -> Result<Build, ComposeError> {

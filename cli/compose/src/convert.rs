@@ -21,7 +21,7 @@ use super::model::Project;
 use super::{ComposeError, LoadContext};
 
 /// The service label that holds the image reference as written in the Compose file.
-pub const IMAGE_LABEL: &str = "com.docker.stack.image";
+pub const IMAGE_LABEL: &str = mesh_api::label::STACK_IMAGE;
 
 /// The resources that make up a stack, such as its networks and services. They must be created in the order of this
 /// struct's fields.

@@ -211,7 +211,7 @@ impl Compose {
                 let client_paths = adapt::adapt(&mut project, name, context, &mut warnings)?;
                 let written = self.file.get("services").unwrap_or(&Value::Null);
                 if self.dialect == Dialect::Compose {
-                    adapt::behaviour::apply(&mut project, written, &mut warnings);
+                    adapt::behaviour::apply(&mut project, &mut warnings);
                 } else {
                     adapt::behaviour::warn(&project, written, &mut warnings);
                 }

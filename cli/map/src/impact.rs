@@ -181,7 +181,7 @@ fn covers(peer: &Peer, edge: &MapEdge, target: &str) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
-    use mesh_api::label::{ALLOW, CLIENTS, EGRESS, POLICY, UNSET};
+    use mesh_api::label::{ALLOW, CLIENTS, EGRESS, POLICY};
 
     use super::*;
     use crate::testing::{denied_edge, edge};
@@ -224,20 +224,22 @@ mod tests {
         for (key, before, after, traffic, expected) in [
             (ALLOW, "app, worker", "app", edge("worker", "db", 80), "blocked"),
             (ALLOW, "app", "app:80/udp", edge("app", "db", 80), "blocked"),
-            (ALLOW, "app", UNSET, edge("app", "db", 80), "blocked"),
+            (ALLOW, "app", "", edge("app", "db", 80), "blocked"),
             (ALLOW, "app", "a*:80", edge("app", "db", 80), ""),
             (ALLOW, "app", "none", edge("worker", "db", 80), ""),
             (ALLOW, "*", "none", edge("db", "db", 80), ""),
             (ALLOW, "*", "none", denied_edge("app", "db", 80), ""),
             (POLICY, "audit", "enforce", edge("(container)", "db", 80), "blocked"),
-            (CLIENTS, UNSET, "none", edge("(outside)", "db", 80), "blocked"),
-            (CLIENTS, UNSET, "192.0.2.1", edge("(outside)", "db", 80), "unknown"),
-            (EGRESS, UNSET, "*.example.com", edge("db", "a.example.com", 80), ""),
-            (EGRESS, UNSET, "*.example.com", edge("db", "example.com", 80), "blocked"),
-            (EGRESS, UNSET, "a.example", edge("db", "a.example,b.example", 80), "unknown"),
-            (EGRESS, UNSET, "10.0.0.0/8", edge("db", "10.0.0.1", 80), ""),
+            (CLIENTS, "", "none", edge("(outside)", "db", 80), "blocked"),
+            (CLIENTS, "", "192.0.2.1", edge("(outside)", "db", 80), "unknown"),
+            (EGRESS, "", "*.example.com", edge("db", "a.example.com", 80), ""),
+            (EGRESS, "", "*.example.com", edge("db", "example.com", 80), "blocked"),
+            (EGRESS, "", "a.example", edge("db", "a.example,b.example", 80), "unknown"),
+            (EGRESS, "", "10.0.0.0/8", edge("db", "10.0.0.1", 80), ""),
         ] {
-            let [old, new] = [before, after].map(|value| Labels::from([(key.to_owned(), value.to_owned())]));
+            let [old, new] = [before, after].map(|value| {
+                Labels::from_iter((!value.is_empty()).then(|| (key.to_owned(), value.to_owned())))
+            });
             let found = match restrictions("db", &old, &new, true).iter().find_map(|it| it.impact(&traffic)) {
                 Some(Impact::Blocked(_)) => "blocked",
                 Some(Impact::Unknown(_)) => "unknown",

@@ -1,6 +1,7 @@
 //! The `meshctl debug` command, which runs tools from another image in the namespaces of a task.
 
 use clap::Args;
+use mesh_api::engine::ErrorCode;
 use mesh_api::engine::container::ExecCreated;
 use mesh_login::ConfigFile;
 use serde_json::Value;
@@ -56,7 +57,7 @@ pub async fn run(args: &DebugArgs, client: &Client, output: &mut Output) -> Resu
     };
     let http = client.http();
     let created: ExecCreated = match http.post(&path("debug"), &command).await {
-        Err(error) if error.is_not_found() && error.to_string().contains("No such image") => {
+        Err(error) if error.code() == Some(ErrorCode::NoSuchImage) => {
             output.note(&format!("Fetching image '{image}' for the node of {task}"));
             let login = ConfigFile::of_user().find(image);
             let fetched =

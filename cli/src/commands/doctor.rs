@@ -49,7 +49,7 @@ pub async fn run(args: &DoctorArgs, client: &Client, output: &mut Output) -> Res
     let (mut rows, mut problems) = (Vec::new(), Vec::new());
     let mut reports =
         match client.http().json_lines(if local { NODE_ENDPOINT } else { CLUSTER_ENDPOINT }).await {
-            Err(CliError::Daemon { status: 503, message }) if !local => {
+            Err(CliError::Daemon { status: 503, message, .. }) if !local => {
                 problems.push(format!("only the network paths from this node were checked: {message}"));
                 client.http().json_lines(NODE_ENDPOINT).await?
             }

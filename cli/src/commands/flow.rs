@@ -133,7 +133,7 @@ impl Flows {
         let path = if node.is_some() { "/mesh/v1" } else { "/mesh/v1/cluster" };
         let target = format!("{path}/{resource}filters={}", percent_encode(&filters.to_json()));
         match client.http().json_lines(&target).await {
-            Err(CliError::Daemon { status: 400, message }) => Err(CliError::Usage(message)),
+            Err(CliError::Daemon { status: 400, message, .. }) => Err(CliError::Usage(message)),
             lines => Ok(Self { lines: lines?, node }),
         }
     }

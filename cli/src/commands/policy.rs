@@ -103,7 +103,7 @@ pub async fn explain(args: &ExplainArgs, client: &Client, output: &mut Output) -
     };
     let checks: Vec<ConnectionCheck> =
         match client.http().get(&format!("/mesh/v1/explain?source={source}&target={target}")).await {
-            Err(CliError::Daemon { status: 400, message }) => return Err(CliError::Usage(message)),
+            Err(CliError::Daemon { status: 400, message, .. }) => return Err(CliError::Usage(message)),
             checks => checks?,
         };
     if args.format.is_some() {

@@ -12,6 +12,7 @@ use clap::Args;
 use futures_util::stream::{self, StreamExt};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use mesh_api::engine::ErrorCode;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::frames::{Decoder, FrameKind, encode};
 use mesh_api::engine::task::Task;
@@ -139,7 +140,7 @@ impl Forwarder<'_> {
     async fn check(&self, port: NonZeroU16) -> Result<(), CliError> {
         let (http, path) = (self.client.http(), format!("{}&dryRun=1", self.path(port).await?));
         match http.with_timeout(http.post::<Value>(&path, &Value::Null)).await {
-            Err(CliError::Daemon { status: 404, message }) if message.starts_with("No such container") => {
+            Err(CliError::Daemon { code: Some(ErrorCode::NoSuchContainer), .. }) => {
                 Err(CliError::NoSuch { kind: "task or service", name: self.task.take() })
             }
             other => other.map(drop),

@@ -5,6 +5,7 @@ pub(super) mod flags;
 mod inspect;
 mod ls;
 mod pretty;
+mod promote;
 mod ps;
 mod rebalance;
 mod rm;
@@ -42,6 +43,8 @@ pub enum Verb {
     Update(Box<update::UpdateArgs>),
     /// Redistribute the tasks of one or more services evenly across the nodes
     Rebalance(rebalance::RebalanceArgs),
+    /// Give all replicas the version of the service's canary
+    Promote(promote::PromoteArgs),
     /// Start a run of a job now
     Run(run::RunArgs),
     /// Revert changes to a service's configuration
@@ -62,6 +65,7 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
         Verb::Scale(args) => scale::run(&args, client, output).await,
         Verb::Update(args) => update::run(&args, client, output).await,
         Verb::Rebalance(args) => rebalance::run(&args, client, output).await,
+        Verb::Promote(args) => promote::run(&args, client, output).await,
         Verb::Run(args) => run::run(&args, client, output).await,
         Verb::Rollback(args) => rollback::run(&args, client, output).await,
         Verb::Rm(args) => rm::run(&args, client, output).await,

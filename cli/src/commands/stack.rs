@@ -6,10 +6,12 @@ mod deploy;
 mod diff;
 mod directories;
 mod files;
+mod history;
 mod logs;
 mod ls;
 pub mod name;
 mod networks;
+mod outcome;
 mod plan;
 mod project;
 mod ps;
@@ -34,6 +36,8 @@ pub enum Verb {
     Deploy(deploy::DeployArgs),
     /// Show what a deployment would change
     Diff(diff::DiffArgs),
+    /// List the revisions of a stack
+    History(history::HistoryArgs),
     /// Fetch the logs of all services in the stack
     Logs(logs::LogsArgs),
     /// List stacks
@@ -44,7 +48,7 @@ pub enum Verb {
     /// Remove one or more stacks
     #[command(aliases = ["remove", "down"])]
     Rm(rm::RmArgs),
-    /// Return the services of a stack to its previous deployment
+    /// Return the services of a stack to an earlier revision
     Rollback(rollback::RollbackArgs),
     /// List the services in the stack
     Services(services::ServicesArgs),
@@ -56,6 +60,7 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
         Verb::Config(args) => config::run(&args, output),
         Verb::Deploy(args) => deploy::run(&args, client, output).await,
         Verb::Diff(args) => diff::run(&args, client, output).await,
+        Verb::History(args) => history::run(args, client, output).await,
         Verb::Logs(args) => logs::run(&args, client, output).await,
         Verb::Ls(args) => ls::run(args, client, output).await,
         Verb::Ps(args) => ps::run(&args, client, output).await,

@@ -13,7 +13,7 @@ use crate::error::CliError;
 use crate::output::Output;
 use crate::output::list::{ListArgs, Listing, Row};
 use crate::output::natural_order::natural_order;
-use crate::output::text::{ago, ellipsis, short_id, short_image, title};
+use crate::output::text::{ago, ellipsis, short_id, title};
 
 /// Maximum number of characters of an error in the table, unless `--no-trunc` is set.
 const ERROR_WIDTH: usize = 30;
@@ -62,17 +62,7 @@ pub async fn show_tasks(
     } else if !args.list.quiet && tasks.iter().any(|task| !task.status.port_status.ports.is_empty()) {
         names.fetch_specs(client).await?;
     }
-    let style = Style { no_trunc: args.list.no_trunc, history: args.list.is_table() };
-    listing(tasks, &names, style, Timestamp::now()).show(&args.list, output)
-}
-
-/// Display options for the task table.
-#[derive(Debug, Clone, Copy)]
-struct Style {
-    /// Whether IDs and errors are shown in full.
-    no_trunc: bool,
-    /// Whether the earlier tasks of each replica are indented and marked with `\_`.
-    history: bool,
+    listing(tasks, &names, &args.list, Timestamp::now()).show(&args.list, output)
 }
 
 impl TaskArgs {
@@ -130,7 +120,7 @@ impl Names {
 }
 
 /// Builds the task table, sorted by service and slot. Within a slot, the newest task comes first.
-fn listing(mut tasks: Vec<Task>, names: &Names, style: Style, now: Timestamp) -> Listing<'static> {
+fn listing(mut tasks: Vec<Task>, names: &Names, args: &ListArgs, now: Timestamp) -> Listing<'static> {
     tasks.sort_by(|one, other| {
         let slots = natural_order(&names.slot(one), &names.slot(other));
         slots.then_with(|| created(other).cmp(&created(one)))
@@ -139,10 +129,10 @@ fn listing(mut tasks: Vec<Task>, names: &Names, style: Style, now: Timestamp) ->
     let mut last = None;
     for task in tasks {
         let slot = names.slot(&task);
-        let is_old = style.history && last.as_ref() == Some(&slot);
+        let is_old = args.is_table() && last.as_ref() == Some(&slot);
         let name = if is_old { format!(" \\_ {slot}") } else { slot.clone() };
         last = Some(slot);
-        rows.push(row(&task, name, names, style.no_trunc, now));
+        rows.push(row(&task, name, names, args, now));
     }
     Listing {
         fields: FIELDS,
@@ -155,7 +145,8 @@ fn created(task: &Task) -> Timestamp {
     task.created_at.parse().unwrap_or(Timestamp::MIN)
 }
 
-fn row(task: &Task, name: String, names: &Names, no_trunc: bool, now: Timestamp) -> Row {
+fn row(task: &Task, name: String, names: &Names, args: &ListArgs, now: Timestamp) -> Row {
+    let no_trunc = args.no_trunc;
     let image =
         task.spec.container_spec.as_ref().map(|container| container.image.clone()).unwrap_or_default();
     let error = match task.status.err.as_str() {
@@ -174,7 +165,7 @@ fn row(task: &Task, name: String, names: &Names, no_trunc: bool, now: Timestamp)
         [
             if no_trunc { task.id.clone() } else { short_id(&task.id) },
             name,
-            if no_trunc { image } else { short_image(&image).to_owned() },
+            args.image(&image),
             names.node(&task.node_id).to_owned(),
             title(&task.desired_state),
             format!("{} {}", title(&task.status.state), ago(&task.status.timestamp, now)),
@@ -219,8 +210,7 @@ mod tests {
                 .into(),
         };
         let now = "2026-01-01T00:00:09Z".parse().unwrap();
-        let style = Style { no_trunc: args.no_trunc || args.quiet, history: args.is_table() };
-        captured(|output| listing(tasks, &names, style, now).show(args, output))
+        captured(|output| listing(tasks, &names, args, now).show(args, output))
     }
 
     #[test]

@@ -47,13 +47,16 @@ pub enum Verb {
 /// Arguments of `meshctl user add`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  meshctl user add ann --role viewer\n  \
-    meshctl user add deploy --role admin --expiry 720h --output ci-certs")]
+    meshctl user add ci --role deployer --stack shop --expiry 720h --output ci-certs")]
 pub struct AddArgs {
     /// Name of the user
     name: String,
-    /// Role of the user. A viewer can only read, and an admin is equivalent to root on every node
-    #[arg(long, value_parser = ["viewer", "admin"])]
+    /// Role of the user. A viewer can only read, a deployer can release one stack, and an admin is equivalent to root on every node
+    #[arg(long, value_parser = ["viewer", "deployer", "admin"])]
     role: String,
+    /// The stack that a deployer may release
+    #[arg(long, value_name = "NAME", required_if_eq("role", "deployer"))]
+    stack: Option<String>,
     /// Validity period of the certificate, from 1m to 87600h
     #[arg(long, value_name = "DURATION", default_value = "8760h", value_parser = expiry)]
     expiry: u64,
@@ -71,6 +74,7 @@ fn expiry(text: &str) -> Result<u64, String> {
 const FIELDS: &[(&str, &str)] = &[
     ("Name", "NAME"),
     ("Role", "ROLE"),
+    ("Stack", "STACK"),
     ("CreatedAt", "CREATED"),
     ("ExpiresAt", "EXPIRES"),
     ("Fingerprint", "FINGERPRINT"),
@@ -82,10 +86,21 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
         Verb::Add(args) => add(&args, client, output).await,
         Verb::Ls { quiet, format } => {
             let users: Vec<User> = client.http().get(USERS).await?;
-            let row =
-                |it: User| Row::new(FIELDS, [it.name, it.role, it.created_at, it.expires_at, it.fingerprint]);
+            let row = |it: User| {
+                Row::new(
+                    FIELDS,
+                    [
+                        it.name,
+                        it.role,
+                        it.stack.unwrap_or_default(),
+                        it.created_at,
+                        it.expires_at,
+                        it.fingerprint,
+                    ],
+                )
+            };
             let (columns, rows) =
-                (&["Name", "Role", "CreatedAt", "ExpiresAt"], users.into_iter().map(row).collect());
+                (&["Name", "Role", "CreatedAt", "ExpiresAt", "Stack"], users.into_iter().map(row).collect());
             Listing { fields: FIELDS, columns, rows }
                 .show(&ListArgs { quiet, format, ..ListArgs::default() }, output)
         }
@@ -134,6 +149,7 @@ async fn request_certificate(args: &AddArgs, client: &Client) -> Result<(KeyPair
     let request = UserCreate {
         name: args.name.clone(),
         role: args.role.clone(),
+        stack: args.stack.clone(),
         certificate_request: signing_request.map_err(failed)?,
         expiry: args.expiry,
     };

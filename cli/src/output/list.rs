@@ -50,6 +50,15 @@ impl ListArgs {
 }
 
 impl ListArgs {
+    /// Formats an image for a listing. The default table shows the build, and templates get the name as in Docker.
+    pub fn image(&self, image: &str) -> String {
+        match (self.no_trunc, &self.format) {
+            (true, _) => image.to_owned(),
+            (false, None) => super::text::image_build(image),
+            (false, Some(_)) => super::text::short_image(image).to_owned(),
+        }
+    }
+
     /// Returns whether the output is a table, which means that `--quiet` is unset and `--format` is unset or selects a
     /// table.
     pub fn is_table(&self) -> bool {

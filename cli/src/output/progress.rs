@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use mesh_api::mesh::ReplicaProgress;
 
 use super::Output;
 use super::text::{ellipsis, plural, printable};
@@ -37,25 +38,14 @@ const COMPLETE: usize = 10;
 const ERROR_WIDTH: usize = 75;
 
 /// A snapshot of a service's progress, ready for display.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct ProgressView {
     /// Summary lines for the whole service, each of the form `SUBJECT: text`.
     pub summary: Vec<String>,
     /// The progress of each task.
-    pub tasks: Vec<TaskLine>,
+    pub tasks: Vec<ReplicaProgress>,
     /// Whether the service is rolling back, in which case the progress bars run backwards.
     pub rolling_back: bool,
-}
-
-/// The progress of one task.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TaskLine {
-    /// The replica's number and the replica count, such as `1/5`, or the node ID for a global service.
-    pub label: String,
-    /// The task state as the API reports it, such as `preparing`.
-    pub state: String,
-    /// The reason why the task is not running, or an empty string.
-    pub error: String,
 }
 
 /// A progress display that redraws in place on a terminal and appends lines otherwise.
@@ -176,7 +166,7 @@ fn line_bar() -> ProgressBar {
 }
 
 /// Formats one line per task, or one line per distinct error if there are more than [`MAX_TASK_LINES`] tasks.
-fn task_lines(tasks: &[TaskLine], rolling_back: bool, width: usize) -> Vec<String> {
+fn task_lines(tasks: &[ReplicaProgress], rolling_back: bool, width: usize) -> Vec<String> {
     if tasks.len() <= MAX_TASK_LINES {
         return tasks.iter().map(|task| task_line(task, rolling_back, width)).collect();
     }
@@ -188,8 +178,8 @@ fn task_lines(tasks: &[TaskLine], rolling_back: bool, width: usize) -> Vec<Strin
     errors.iter().map(|(error, count)| line((error, *count))).collect()
 }
 
-fn task_line(task: &TaskLine, rolling_back: bool, width: usize) -> String {
-    let TaskLine { label, state, error } = task;
+fn task_line(task: &ReplicaProgress, rolling_back: bool, width: usize) -> String {
+    let ReplicaProgress { label, state, error } = task;
     if !error.is_empty() {
         return format!("{label}: {}", ellipsis(&printable(error), width));
     }
@@ -210,17 +200,17 @@ mod tests {
     use super::*;
     use crate::tests::captured;
 
-    fn task(label: &str, state: &str, error: &str) -> TaskLine {
-        TaskLine { label: label.to_owned(), state: state.to_owned(), error: error.to_owned() }
+    fn task(label: &str, state: &str, error: &str) -> ReplicaProgress {
+        ReplicaProgress { label: label.to_owned(), state: state.to_owned(), error: error.to_owned() }
     }
 
-    fn view(summary: &str, tasks: &[TaskLine]) -> ProgressView {
+    fn view(summary: &str, tasks: &[ReplicaProgress]) -> ProgressView {
         ProgressView { summary: vec![summary.to_owned()], tasks: tasks.to_vec(), rolling_back: false }
     }
 
     #[test]
     fn task_progress_line_contains_progress_bar_or_error() {
-        let line = |task: &TaskLine| task_line(task, false, ERROR_WIDTH);
+        let line = |task: &ReplicaProgress| task_line(task, false, ERROR_WIDTH);
         assert_eq!(line(&task("1/5", "running", "")), format!("1/5: running   [{}>]", "=".repeat(50)));
         assert_eq!(line(&task("1/5", "complete", "")), format!("1/5: complete  [{}>]", "=".repeat(50)));
         assert_eq!(line(&task(" 3/12", "new", "")), format!(" 3/12: new       [=====>{}]", " ".repeat(45)));

@@ -34,6 +34,13 @@ pub fn short_image(image: &str) -> &str {
     image.split_once('@').map(|(name, _)| name).filter(tagged).unwrap_or(image)
 }
 
+/// Shortens the digest of an image reference to 12 digits, which tell the builds of one tag apart.
+pub fn image_build(image: &str) -> String {
+    image
+        .split_once("@sha256:")
+        .map_or_else(|| image.to_owned(), |(name, digits)| format!("{name}@{digits:.12}"))
+}
+
 /// Formats a size with binary units and at most four digits, such as `7.75GiB`.
 pub fn human_size(bytes: u64) -> String {
     format_size(bytes, 1024.0, ["B", "KiB", "MiB", "GiB", "TiB", "PiB"], 4)

@@ -104,7 +104,8 @@ impl FakeDaemon {
     /// runs.
     pub fn changes(&self) -> Vec<String> {
         let mut requests = std::mem::take(&mut *self.requests.lock().unwrap());
-        requests.retain(|line| !line.starts_with("GET ") && !line.starts_with("POST /mesh/v1/stacks/plan "));
+        requests
+            .retain(|line| !line.starts_with("GET ") && !line.starts_with("POST /mesh/v1/stacks/shop/plan "));
         requests
     }
 }

@@ -27,7 +27,7 @@ async fn promote_command_keeps_waiting_when_the_leader_changes() {
         ("GET /info", 200, INFO),
         ("GET /nodes/n2", 200, &worker),
         ("GET /nodes/n2id", 200, &worker),
-        ("POST /nodes/n2id/update", 500, r#"{"message":"update out of sequence"}"#),
+        ("POST /nodes/n2id/update", 500, r#"{"code":"OutOfSequence","message":"update out of sequence"}"#),
         ("POST /nodes/n2id/update", 200, ""),
         // Script three responses to the CLI's watch requests. The first stream ends before the promotion has completed.
         // The second request fails because there is no leader. The third stream reports the completed promotion.
@@ -70,7 +70,7 @@ async fn promote_command_does_not_wait_if_node_is_down_or_already_manager() {
 async fn demote_works_on_manager_that_cli_is_connected_to() {
     let own = node("manager", true, "ready").replace("n2id", "n1id");
     let worker =
-        r#"{"message":"This node is not a swarm manager. Worker nodes can't be used to view or modify cluster
+        r#"{"code":"NotManager","message":"This node is not a swarm manager. Worker nodes can't be used to view or modify cluster
         state."}"#
             .replace('\n', "");
     let daemon = FakeDaemon::new(&[
@@ -88,8 +88,7 @@ async fn demote_works_on_manager_that_cli_is_connected_to() {
 
 #[tokio::test]
 async fn self_demotion_succeeds_if_its_response_is_lost() {
-    let worker =
-        r#"{"message":"This node is not a swarm manager. Worker nodes can't be used to view state."}"#;
+    let worker = r#"{"code":"NotManager","message":"This node is not a swarm manager. Worker nodes can't be used to view state."}"#;
     // meshctl is connected to `n1id`. That node's role proves nothing about the demotion of `n2id`.
     for (id, is_demoted) in [("n1id", true), ("n2id", false)] {
         let (manager, inspect) =
@@ -110,14 +109,15 @@ async fn self_demotion_succeeds_if_its_response_is_lost() {
 #[tokio::test]
 async fn demote_and_rm_errors_include_hints() {
     let manager = node("manager", true, "ready");
-    let error_body = |message: &str| format!(r#"{{"message":"{message}"}}"#);
-    let last = error_body("attempting to demote the last manager of the swarm");
-    let quorum = error_body("can't remove member from the raft: this would result in a loss of quorum");
+    let error_body = |code: &str, message: &str| format!(r#"{{"code":"{code}","message":"{message}"}}"#);
+    let last = error_body("LastManager", "attempting to demote the last manager of the swarm");
+    let quorum =
+        error_body("QuorumLoss", "can't remove member from the raft: this would result in a loss of quorum");
     let daemon = FakeDaemon::new(&[
         ("GET /info", 200, INFO),
         ("GET /nodes/n2", 200, &manager),
         ("GET /nodes/n2id", 200, &manager),
-        ("GET /nodes/nope", 404, &error_body("node nope not found")),
+        ("GET /nodes/nope", 404, &error_body("NotFound", "node nope not found")),
         ("POST /nodes/n2id/update", 400, &last),
         ("DELETE /nodes/n2", 400, &quorum),
     ]);

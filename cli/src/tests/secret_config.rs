@@ -75,7 +75,11 @@ async fn inspect_and_rm_continue_after_error_for_one_secret_or_config() {
     let daemon = FakeDaemon::new(&[
         ("GET /configs/app", 200, r#"{"ID":"c1id","Spec":{"Name":"app","Data":"YT0xCg=="}}"#),
         ("GET /configs/nope", 404, r#"{"message":"config nope not found"}"#),
-        ("DELETE /secrets/key", 400, r#"{"message":"secret 'key' is in use by the following service: web"}"#),
+        (
+            "DELETE /secrets/key",
+            400,
+            r#"{"code":"ContentInUse","message":"secret 'key' is in use by the following service: web"}"#,
+        ),
         ("DELETE /secrets/cert", 204, ""),
         ("DELETE /secrets/nope", 404, r#"{"message":"secret nope not found"}"#),
     ]);

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::fake_daemon::FakeDaemon;
 use super::without_empty_fields;
@@ -16,6 +16,35 @@ const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/stacks");
 /// to load.
 const CASES: [(&str, &[&str]); 2] = [("full", &["full.yml"]), ("more", &["full.yml", "more.yml"])];
 
+const STATUS: &str = "GET /mesh/v1/stacks/shop";
+const PLAN: &str = "POST /mesh/v1/stacks/shop/plan";
+const DEPLOY: &str = "POST /mesh/v1/stacks/shop/deploy";
+
+/// Returns the body of the deployment, which must be the only change that the daemon has received.
+fn deployed(daemon: &FakeDaemon) -> Value {
+    let [change] = &daemon.changes()[..] else { panic!("expected one change") };
+    serde_json::from_str(change.strip_prefix(DEPLOY).unwrap()).unwrap()
+}
+
+/// Returns the requests with which Docker's CLI would create the objects of `stack`, in the form of [`requests`].
+fn as_single_requests(mut stack: Value) -> BTreeSet<String> {
+    for (kind, list) in [("Secret", "Secrets"), ("Config", "Configs")] {
+        let services = stack["Services"].as_array_mut().unwrap().iter_mut();
+        for it in services
+            .filter_map(|it| it["TaskTemplate"]["ContainerSpec"].get_mut(list)?.as_array_mut())
+            .flatten()
+        {
+            it[format!("{kind}ID")] = format!("id-{}", it[format!("{kind}Name")].as_str().unwrap()).into();
+        }
+    }
+    let objects = ["Networks", "Secrets", "Configs", "Services"].into_iter().flat_map(|list| {
+        let request =
+            move |it: &Value| format!("{}/create {}", list.to_lowercase(), without_empty_fields(it.clone()));
+        stack[list].as_array().unwrap().iter().map(request)
+    });
+    objects.map(|request| request.replace(FOLDER, "$FOLDER")).collect()
+}
+
 /// Starts a fake daemon on which the stack has not been deployed yet.
 fn empty_daemon() -> FakeDaemon {
     let secrets =
@@ -24,12 +53,14 @@ fn empty_daemon() -> FakeDaemon {
         ("HEAD /_ping", 200, ""),
         ("GET /info", 200, r#"{"Swarm":{"ControlAvailable":true}}"#),
         ("GET /services", 200, "[]"),
-        ("GET /networks", 200, "[]"),
+        ("GET /networks", 200, r#"[{"Name":"partner-net","Scope":"swarm"}]"#),
         ("GET /mesh/v1/volumes", 200, r#"{"Volumes":[],"Warnings":[]}"#),
         ("GET /networks/partner-net", 200, r#"{"Name":"partner-net","Scope":"swarm"}"#),
         ("GET /secrets", 200, secrets),
         ("GET /configs", 200, r#"[{"ID":"id-app-v2","Spec":{"Name":"app-v2"}}]"#),
-        ("POST /mesh/v1/stacks/plan", 200, "{}"),
+        (STATUS, 200, "{}"),
+        (PLAN, 200, "{}"),
+        (DEPLOY, 200, r#"{"Revision":2}"#),
         ("POST /networks/create", 201, r#"{"Id":"n","Warning":""}"#),
         ("POST /secrets/create", 201, r#"{"ID":"s"}"#),
         ("POST /configs/create", 201, r#"{"ID":"c"}"#),
@@ -91,13 +122,13 @@ async fn stack_config_output_matches_docker() {
 #[tokio::test]
 async fn stack_deploy_sends_same_requests_as_docker() {
     for (name, files) in CASES {
-        let arguments = [arguments("deploy", files), vec!["shop".to_owned()]].concat();
+        let arguments = [arguments("deploy", files), vec!["--detach".to_owned(), "shop".to_owned()]].concat();
         let expected: BTreeSet<String> =
             recorded(&format!("{name}.requests")).lines().map(str::to_owned).collect();
         let daemon = empty_daemon();
         let words: Vec<_> = arguments.iter().map(String::as_str).collect();
         let output = daemon.meshctl(&words).await;
-        assert_eq!(requests(&daemon), expected, "{output}");
+        assert_eq!(as_single_requests(deployed(&daemon)), expected, "{output}");
         assert!(without_warnings(&output).starts_with("Creating network shop_"), "{output}");
         docker(&daemon, &arguments).await;
         assert_eq!(
@@ -125,11 +156,10 @@ fn daemon_with_stack(file: &str) -> (FakeDaemon, tempfile::TempDir, String) {
         ("GET /services", 200, SERVICES),
         ("GET /networks", 200, network),
         ("GET /secrets", 200, &format!("[{secret}]")),
-        ("GET /secrets/shop_key", 200, secret),
         ("GET /configs", 200, "[]"),
-        ("POST /mesh/v1/stacks/plan", 200, "{}"),
-        ("POST /secrets/keyid/update", 400, r#"{"message":"only updates to Labels are allowed"}"#),
-        ("POST /services/webid/update", 200, "{}"),
+        (STATUS, 200, "{}"),
+        (PLAN, 200, "{}"),
+        (DEPLOY, 200, r#"{"Revision":2}"#),
         ("DELETE /services/oldid", 200, ""),
         ("DELETE /services/webid", 200, ""),
         ("DELETE /secrets/keyid", 204, ""),
@@ -139,30 +169,24 @@ fn daemon_with_stack(file: &str) -> (FakeDaemon, tempfile::TempDir, String) {
 }
 
 #[tokio::test]
-async fn existing_stack_is_updated_and_pruned_when_deployed_again() {
+async fn flags_select_how_images_are_resolved() {
     let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
-    for (resolve, image, query) in [
-        ("always", "app:1", ""),
-        ("changed", "app:1@sha256:abc", ""),
-        ("never", "app:1@sha256:abc", "&noResolveImage=1"),
+    for (flag, expected) in [
+        ("always", json!(["app:1", true, true])),
+        ("changed", json!(["app:1@sha256:abc", true, false])),
+        ("never", json!(["app:1@sha256:abc", false, false])),
     ] {
-        let words = ["stack", "deploy", "-c", &path, "--resolve-image", resolve, "shop"];
-        assert_eq!(daemon.meshctl(&words).await, "Updating service shop_web (id: webid)\n");
-        let changes = daemon.changes();
-        let body =
-            changes[0].strip_prefix(&format!("POST /services/webid/update?version=7{query} ")).unwrap();
-        let spec: Value = serde_json::from_str(body).unwrap();
-        assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Image"], image);
-        assert_eq!((changes.len(), &spec["TaskTemplate"]["ForceUpdate"]), (1, &3.into()));
+        daemon.meshctl(&["stack", "up", "-d", "-c", &path, "--resolve-image", flag, "shop"]).await;
+        let stack = deployed(&daemon);
+        let lookup = &stack["Images"]["shop_web"];
+        let image = &stack["Services"][0]["TaskTemplate"]["ContainerSpec"]["Image"];
+        assert_eq!(json!([image, lookup["Resolve"], lookup["Refresh"]]), expected);
     }
-    let pruned = daemon.meshctl(&["stack", "up", "--prune", "--compose-file", &path, "shop"]).await;
-    assert_eq!(pruned, "Removing service shop_old\nUpdating service shop_web (id: webid)\n");
 }
 
 #[tokio::test]
 async fn stack_keeps_its_dialect_until_the_flag_changes_it() {
     let (daemon, _dir, path) = daemon_with_stack("");
-    daemon.set("POST /services/create", 201, r#"{"ID":"webid"}"#);
     let label = r#""mesh.stack-dialect":"compose""#;
     let reuse = format!(r#""{}":"on""#, mesh_api::label::REUSE_ANONYMOUS_VOLUMES);
     let recorded = SERVICES.replacen(r#""Labels":{"#, &format!(r#""Labels":{{{label},{reuse},"#), 1);
@@ -177,38 +201,11 @@ async fn stack_keeps_its_dialect_until_the_flag_changes_it() {
     ] {
         daemon.set("GET /services", 200, services);
         std::fs::write(&path, format!("{version}\nservices: {{web: {{image: 'app:1'}}}}")).unwrap();
-        let output = daemon.meshctl(&["stack", "deploy", flag, "-c", &path, "shop"]).await;
+        let output = daemon.meshctl(&["stack", "deploy", "-d", flag, "-c", &path, "shop"]).await;
         let change = daemon.changes().remove(0);
         assert_eq!(change.contains(label), is_compose, "{services} {version} {flag} {output}");
         assert!(change.contains(&reuse) || services != recorded, "anonymous volumes should stay in use");
     }
-}
-
-#[tokio::test]
-async fn deploy_follows_the_plan() {
-    let (daemon, _dir, path) = daemon_with_stack("services: {old: {image: a}, web: {image: 'app:1'}}\n");
-    let plan = r#"{"ObsoleteSecrets":["shop_key"],"Services":[{"Effect":"Unchanged"},
-        {"Effect":"ReplacesTasks","Spec":{"TaskTemplate":{"ContainerSpec":{"Image":"app:1@sha256:new"}}}}]}"#;
-    daemon.set("POST /mesh/v1/stacks/plan", 200, plan);
-    assert_eq!(
-        daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await,
-        "Service shop_old is up to date\nUpdating service shop_web (id: webid): its tasks are replaced\n\
-         Removing secret shop_key\n"
-    );
-    let changes = daemon.changes();
-    assert!(changes.len() == 2 && changes[0].contains("app:1@sha256:new"), "{changes:?}");
-}
-
-#[tokio::test]
-async fn secret_that_became_external_is_not_pruned() {
-    let file = "services: {web: {image: a}}\nsecrets: {key: {external: true, name: shop_key}}";
-    let (daemon, _dir, path) = daemon_with_stack(file);
-    let plan = r#"{"ObsoleteSecrets":["shop_key"],"Services":[{"Effect":"Unchanged"}]}"#;
-    daemon.set("POST /mesh/v1/stacks/plan", 200, plan);
-    assert_eq!(
-        daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await,
-        "Service shop_web is up to date\n"
-    );
 }
 
 #[tokio::test]
@@ -221,103 +218,63 @@ async fn generated_image_name_is_never_pulled() {
 #[tokio::test]
 async fn deploy_that_blocks_traffic_needs_confirmation() {
     let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
-    let plan = r#"{"Services":[{"Current":{"Name":"shop_web"},"KeptPolicy":["kept label"],
+    let plan = r#"{"Services":[{"Current":{"Name":"shop_web"},
         "Spec":{"Name":"shop_web","Labels":{"mesh.allow":"none"}}}]}"#;
     let map = r#"{"Edges":[{"Caller":{"Kind":"service","Name":"shop_old"},"Port":80,"Protocol":"tcp",
         "Target":{"Kind":"service","Name":"shop_web"},"Traffic":{"Seconds":60,"Opened":1,"IdleSeconds":40}}]}"#;
-    daemon.set("POST /mesh/v1/stacks/plan", 200, plan);
+    daemon.set(PLAN, 200, plan);
     daemon.set("GET /mesh/v1/policy", 200, r#"{"Default":"allow"}"#);
     daemon.set("GET /mesh/v1/map", 200, map);
     let blocked = "this change blocks shop_old -> shop_web:80, last used 40 seconds ago";
     let diff = daemon.meshctl(&["stack", "diff", "-c", &path, "shop"]).await;
-    assert!(diff.ends_with(&format!("= kept label\n! {blocked}\n")), "{diff}");
+    assert!(diff.ends_with(&format!("! {blocked}\n")), "{diff}");
     let stopped = daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await;
     assert!(stopped.contains(blocked) && daemon.changes().is_empty(), "{stopped}");
     for flag in ["--confirm-blocking", "--prune"] {
-        let output = daemon.meshctl(&["stack", "deploy", flag, "-c", &path, "shop"]).await;
-        assert!(output.contains("Updating service shop_web"), "{output}");
+        let output = daemon.meshctl(&["stack", "deploy", "-d", flag, "-c", &path, "shop"]).await;
+        assert!(daemon.changes().len() == 1, "{output}");
     }
 }
 
 #[tokio::test]
-async fn deploy_continues_but_fails_if_pruning_fails() {
-    let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
-    daemon.set("DELETE /services/oldid", 403, r#"{"message":"denied"}"#);
-    let output = daemon.meshctl(&["stack", "deploy", "--prune", "-c", &path, "shop"]).await;
-    let end = "Updating service shop_web (id: webid)\nthe stack was deployed, but some services could not be pruned\n";
-    assert!(output.ends_with(end), "{output}");
-}
-
-/// Returns a response body for `GET /mesh/v1/watch` that describes a service with one task in `state`. `update` is
-/// appended to the service's JSON fields.
-///
-/// The body contains the placeholder `MONITOR`. The caller must replace it with the service's `UpdateConfig.Monitor`
-/// period in nanoseconds.
-fn watched(update: &str, state: &str) -> String {
-    let object = |kind: &str, value: &str| {
-        format!("{{\"Type\":\"Put\",\"Index\":5,\"Object\":{{\"Kind\":\"{kind}\",\"Value\":{value}}}}}\n")
-    };
-    let service =
-        format!(r#"{{"ID":"webid","Spec":{{"Name":"web","UpdateConfig":{{"Monitor":MONITOR}}}}{update}}}"#);
-    let task = format!(r#"{{"ID":"t1","Slot":1,"DesiredState":"running","Status":{{"State":"{state}"}}}}"#);
-    let synced = "{\"Type\":\"Synced\",\"Index\":5,\"Present\":[\"webid\",\"t1\"]}\n";
-    object("service", &service) + &object("task", &task) + synced
-}
-
-#[tokio::test]
-async fn stack_deploy_waits_for_stable_tasks_when_detach_is_false() {
-    let (daemon, _dir, path) =
-        daemon_with_stack("services: {web: {image: 'app:1'}, old: {image: 'app:1'}}\n");
-    let words = ["stack", "deploy", "-c", &path, "--detach=false", "shop"];
-    daemon.add("POST /services/oldid/update", 200, "{}");
-    daemon.add("GET /mesh/v1/convergence", 200, r#"{"Converged":false,"Waiting":["n2"]}"#);
-    daemon.add("GET /mesh/v1/watch", 200, &watched("", "running").replace("MONITOR", "1"));
-    let output = daemon.meshctl(&words).await;
-    assert_eq!(
-        output.lines().skip(2).collect::<Vec<_>>(),
-        [
-            "shop_old: overall progress: 1 out of 1 tasks",
-            "shop_web: overall progress: 1 out of 1 tasks",
-            // The fake daemon reports that node n2 has not applied the change. Expect one warning for the whole stack,
-            // not one for each service.
-            "not every node has applied the change yet; in the meantime, requests may fail on n2",
-            "verify: Waiting 1 seconds to verify that tasks are stable...",
-            "shop_old: verify: Service converged",
-            "shop_web: verify: Service converged",
-        ]
-    );
-
-    let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:2'}}\n");
-    let words = ["stack", "deploy", "-c", &path, "--detach=false", "shop"];
-    let paused =
-        r#","UpdateStatus":{"State":"paused","StartedAt":"2026-01-01T00:00:00Z","Message":"task t1 failed"}"#;
-    daemon.add("GET /mesh/v1/convergence", 200, r#"{"Converged":true}"#);
-    for (update, state) in [("", "running"), (paused, "failed")] {
-        daemon.add("GET /mesh/v1/watch", 200, &watched(update, state).replace("MONITOR", "60000000000"));
+async fn deployment_ends_with_one_verdict() {
+    let failed = json!({"Service": "web", "State": "Failed", "Message": "rolled back", "Error": "exit 1", "Revisions": [1]});
+    let held =
+        json!({"Service": "web", "State": "Held", "Reason": "Canary", "Notes": ["canary: promote it"]});
+    for (number, state, services, expected) in [
+        (2, "Complete", json!([]), "Stack shop runs revision 2.\n  https://a\n"),
+        (3, "Complete", json!([]), "Revision 2 of stack shop was replaced or removed"),
+        (2, "Held", json!([held]), "web: canary: promote it\nRevision 2 of stack shop is held"),
+        (
+            2,
+            "Failed",
+            json!([failed]),
+            "web: rolled back: exit 1\n  web runs revision 1\nRevision 2 of stack shop has failed.",
+        ),
+    ] {
+        let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
+        let first = json!({"State": "Monitoring", "Revisions": [{"Number": 2}]});
+        let last = json!({"State": state, "Revisions": [{"Number": number}], "Services": services, "Addresses": ["https://a"]});
+        daemon.add(STATUS, 200, &format!("{first}\n{last}\n"));
+        let output = daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await;
+        assert!(output.starts_with(expected), "{output}");
     }
-    let output = daemon.meshctl(&words).await;
-    let hint = "To return to the previous deployment, run `meshctl stack rollback shop`.";
-    assert!(
-        output.ends_with(&format!("tasks are stable...\n{hint}\nservice update paused: task t1 failed\n")),
-        "{output}"
-    );
 }
 
 #[tokio::test]
 async fn deploy_warns_when_it_reverts_a_secret_to_an_older_version() {
-    let file = "services: {web: {image: 'app:1', secrets: [key]}}\nsecrets: {key: {external: true, name: shop_key}}\n";
-    let (daemon, _dir, path) = daemon_with_stack(file);
-    let words = ["stack", "deploy", "-c", &path, "shop"];
-    let updating = "Updating service shop_web (id: webid)\n";
-    assert_eq!(daemon.meshctl(&words).await, updating);
-    let rotated = r#""Image":"app:1@sha256:abc","Secrets":[{"SecretID":"k2id","SecretName":"shop_key.v2"}]"#;
-    daemon.set("GET /services", 200, &SERVICES.replace(r#""Image":"app:1@sha256:abc""#, rotated));
-    assert_eq!(
-        daemon.meshctl(&words).await,
-        format!(
-            "{updating}service shop_web will be reverted from secret shop_key.v2 to shop_key; to keep the new \
-             content, write it to the `file`, or use `external: true` and `name: shop_key.v2` instead\n"
-        )
+    let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
+    let spec =
+        |name| json!({"Name": "web", "TaskTemplate": {"ContainerSpec": {"Secrets": [{"SecretName": name}]}}});
+    daemon.set(
+        DEPLOY,
+        200,
+        &json!({"Services": [{"Current": spec("key.v2"), "Spec": spec("key")}]}).to_string(),
+    );
+    let output = daemon.meshctl(&["stack", "deploy", "-d", "-c", &path, "shop"]).await;
+    assert!(
+        output.contains("service web will be reverted from secret key.v2 to key; to keep the new"),
+        "{output}"
     );
 }
 
@@ -332,12 +289,12 @@ async fn stack_config_works_without_daemon() {
 #[tokio::test]
 async fn errors_from_stack_commands_contain_their_cause() {
     let (daemon, dir, path) = daemon_with_stack("secrets: {key: {file: stack.yml}}\n");
+    daemon.set(PLAN, 200, r#"{"Problem":{"Kind":"secret","Name":"shop_key","Message":"too large"}}"#);
     let output = daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await;
     assert!(
-        output.starts_with("failed to update secret shop_key: Error response from daemon: only updates to"),
+        output.contains("secrets.key") && output.contains("too large") && daemon.changes().is_empty(),
         "{output}"
     );
-    assert!(output.contains("give the changed secret or config a new `name`"), "{output}");
     std::fs::write(
         &path,
         "version: '3'\nservices: {web: {image: a, networks: [n]}}\nnetworks: {n: {external: true}}\n",

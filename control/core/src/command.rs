@@ -19,7 +19,7 @@ mod rebalance;
 mod restore;
 mod root_rotation;
 mod service;
-mod stack;
+pub mod stack;
 #[cfg(test)]
 mod tests;
 pub(crate) mod tunnel;
@@ -31,7 +31,7 @@ mod volume_scope;
 pub use crate::orchestrate::revive::revive_tasks;
 pub use crate::refusal::{PortUsage, Refusal, RefusalKind};
 pub use attachment::{ATTACHMENTS_MAX, AttachContainer, attach_container, attached_node, sandbox_spec};
-pub use canary::record_canary_analysis;
+pub use canary::{promote_canary, record_canary_analysis};
 pub use cluster::{InitCluster, UpdateCluster, finalize_upgrade, init_cluster, update_cluster};
 pub use content::{create_content, remove_content, update_content};
 pub use content_references::{REFERENCES_MAX, path_of as content_path};
@@ -48,7 +48,6 @@ pub(crate) use restore::RESTORE_GRACE;
 pub use restore::{RESTORE_INDEX_GAP, restore_cluster};
 pub use root_rotation::{NewRoot, RootStage, begin_root_rotation, finish_root_rotation, root_stage};
 pub use service::{create_service, remove_service, rollback_service, run_job, update_service};
-pub use stack::{StackRollback, has_unfinished_update, record_deployment, rollback_stack};
 pub use user::{add_user, remove_user};
 pub use validate::{
     ALIASES_MAX, CONSTRAINTS_MAX, LABELS_BYTES_MAX, LABELS_MAX, LIST_BYTES_MAX, LIST_ENTRIES_MAX,

@@ -52,6 +52,11 @@ impl ContentSpec {
     }
 }
 
+/// Splits the name of a secret or config into its base and its version: `key.v2` is version 2 of `key`, which is version 1.
+pub(crate) fn split_version(name: &str) -> (&str, u32) {
+    name.rsplit_once(".v").and_then(|(base, number)| Some((base, number.parse().ok()?))).unwrap_or((name, 1))
+}
+
 /// The data of a secret or config, as sent to nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ContentView {

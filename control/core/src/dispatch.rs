@@ -189,6 +189,7 @@ impl Dispatcher {
                 // are not part of a node's assignments.
                 Change::Secret(_)
                 | Change::Config(_)
+                | Change::Revision(_)
                 | Change::Certificate(_)
                 | Change::VolumeSet(_)
                 | Change::Volume(_) => {}

@@ -258,6 +258,7 @@ pub(crate) fn with_state(task: &Task, state: TaskState, message: &str, err: &str
     task.status.timestamp = now;
     message.clone_into(&mut task.status.message);
     err.clone_into(&mut task.status.err);
+    task.status.cause = (!err.is_empty()).then_some(crate::object::TaskCause::Orchestration);
     task
 }
 

@@ -141,6 +141,8 @@ kinds! {
     VolumeNameKind => VolumeKey,
     /// Marker type for the store's keys of HTTPS certificates, which are derived from their hosts.
     CertificateKind => CertificateKey,
+    /// Marker type for the store's keys of revisions, which are derived from their stacks and numbers.
+    RevisionKind => RevisionKey,
     /// Marker type for the IDs of agent sessions.
     SessionKind => SessionId,
 }

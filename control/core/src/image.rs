@@ -40,6 +40,12 @@ pub fn matches_reference(image: &str, reference: &str) -> bool {
     by_id || normalize(reference).is_ok_and(|reference| reference == name)
 }
 
+/// Returns the reference `image` without its tag and digest.
+pub fn repository(image: &str) -> &str {
+    let name = image.split_once('@').map_or(image, |(name, _)| name);
+    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name)
+}
+
 fn is_valid_name(name: &str) -> bool {
     let (host, path) = match name.split_once('/') {
         Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (Some(host), path),

@@ -424,7 +424,11 @@ impl Leader {
                 self.volume_tracker.requeue([&volume.name]);
                 self.scheduler.recheck_volumes();
             }
-            Object::Cluster(_) | Object::Secret(_) | Object::Config(_) | Object::Certificate(_) => {}
+            Object::Cluster(_)
+            | Object::Secret(_)
+            | Object::Config(_)
+            | Object::Certificate(_)
+            | Object::Revision(_) => {}
         }
     }
 

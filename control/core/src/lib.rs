@@ -19,6 +19,7 @@
 //! Separately, [`roles`] keeps the Raft membership in line with the nodes' roles. The documentation of [`spec`] follows
 //! a spec field from the API to the task's process.
 
+pub mod access;
 mod allocate;
 pub mod assignment;
 pub mod balancing;
@@ -61,4 +62,4 @@ pub mod version;
 
 pub use mesh_labels as label;
 pub use mesh_route as route;
-pub use orchestrate::Obstacle;
+pub use orchestrate::{Obstacle, rollout};

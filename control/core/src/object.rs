@@ -8,6 +8,7 @@ mod node;
 mod release;
 mod succession;
 mod task_state;
+mod update;
 mod volume;
 mod volume_set;
 
@@ -35,9 +36,10 @@ pub use cron::{EndedRun, ScheduleStatus};
 pub use local_data::{AnonymousVolumes, DirectoryPin, LocalData};
 pub use network::{GATEWAY_NETWORK, Network, TaskEndpoint};
 pub use node::{ManagerStatus, Node, NodeDescription, NodeState, NodeStatus};
-pub use release::Release;
+pub use release::{Member, Release, Revision};
 pub use succession::{Expectation, LISTENING_MAX, Startup, Succession};
-pub use task_state::{ContainerStatus, Health, TaskDeparture, TaskState, TaskStatus};
+pub use task_state::{ContainerStatus, Health, TaskCause, TaskDeparture, TaskState, TaskStatus};
+pub use update::{CanaryStage, UpdateFailure, UpdateState, UpdateStatus};
 pub(crate) use volume::VOLUME_NAME_MAX;
 pub use volume::{CopyState, ScopeOrigin, Stamp, StampAction, StampError, Volume, VolumeCopy, VolumeReport};
 pub use volume_set::{MovePhase, VolumeMove, VolumeSet};
@@ -204,58 +206,6 @@ pub struct Rebalance {
     pub moved: u32,
 }
 
-/// The progress of a rolling update or rollback. It contains everything that a new leader needs to continue.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct UpdateStatus {
-    #[n(0)]
-    pub state: UpdateState,
-    #[n(1)]
-    pub started_at: Timestamp,
-    /// The time at which the update finished, or `None` if it has not.
-    #[n(2)]
-    pub completed_at: Option<Timestamp>,
-    /// A description of the update's state for users. A special prefix in the text marks a canary update that is
-    /// waiting for the user to continue it (see [`UpdateStatus::is_held`]).
-    #[n(3)]
-    pub message: String,
-    /// Number of replicas (slots) that needed a new task when the update started.
-    #[n(4)]
-    pub slots: u32,
-    /// New tasks that failed within the update's monitor period.
-    #[n(5)]
-    pub failed: BTreeSet<TaskId>,
-    /// The state of the automatic canary analysis, if any. If the analysis triggers a rollback, it is kept in the
-    /// rollback's status.
-    #[cbor(n(6), skip_if = "mesh_encoding::is_default")]
-    pub analysis: Option<Box<crate::canary_analysis::Analysis>>,
-    /// Whether this is a rollback that has kept the network policy, although the previous spec had another one.
-    #[cbor(n(7), skip_if = "mesh_encoding::is_default")]
-    pub kept_policy: bool,
-}
-
-/// The state of a rolling update, as defined by Swarm.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode)]
-pub enum UpdateState {
-    /// The update is in progress.
-    #[n(0)]
-    Updating,
-    /// The update was paused because too many tasks failed.
-    #[n(1)]
-    Paused,
-    /// The update has finished.
-    #[n(2)]
-    Completed,
-    /// A rollback is in progress, either on request or because the update failed.
-    #[n(3)]
-    RollbackStarted,
-    /// The rollback was paused because too many tasks failed.
-    #[n(4)]
-    RollbackPaused,
-    /// The rollback has finished.
-    #[n(5)]
-    RollbackCompleted,
-}
-
 /// The current run of a job service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct JobStatus {
@@ -399,6 +349,7 @@ impl Task {
                 timestamp: now,
                 message: "created".to_owned(),
                 err: String::new(),
+                cause: None,
                 container: None,
             },
             endpoints: Vec::new(),
@@ -542,6 +493,11 @@ impl Service {
         let mounts = first.volume_mounts().zip(&second.volumes);
         let common = mounts.filter(|((name, _), other)| name == other && Volume::is_valid_name(name));
         common.map(|((name, mount), _)| (name.clone(), mount.clone())).collect()
+    }
+
+    /// Returns the condition under which a task of the service with the spec `task` is restarted.
+    pub(crate) fn restart_condition(&self, task: &TaskSpec) -> RestartCondition {
+        if self.spec.labels.parsed().keep_running { RestartCondition::Any } else { task.restart.condition }
     }
 
     /// Returns whether the service joins the ingress network. Every service that publishes a port does, even in host

@@ -26,6 +26,7 @@ mod replicated;
 mod restart;
 mod restart_policy;
 pub(crate) mod revive;
+pub mod rollout;
 mod slot;
 mod slot_operations;
 mod slot_reconciler;
@@ -107,6 +108,7 @@ impl Orchestrator {
             | Change::Network(_)
             | Change::Secret(_)
             | Change::Config(_)
+            | Change::Revision(_)
             | Change::Certificate(_) => {}
         }
     }

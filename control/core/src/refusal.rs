@@ -23,6 +23,8 @@ pub enum RefusalKind {
     FailedPrecondition,
     /// The cluster has run out of addresses, ports or IDs.
     Exhausted,
+    /// The user's role does not allow the request.
+    PermissionDenied,
 }
 
 /// The reason why a command rejected a request. `Display` gives the message for the user.
@@ -93,6 +95,22 @@ pub enum Refusal {
         second: String,
         target: String,
     },
+    /// A change removes restrictions, and the user has not confirmed it.
+    #[error(
+        "this change opens access: {}. Keep the restrictions, or confirm the change with meshctl's --confirm-opening{}",
+        openings.join("; "),
+        version.map(|it| format!(" or the service label {}={it}", crate::label::CONFIRM_OPENING)).unwrap_or_default()
+    )]
+    Opens {
+        openings: Vec<String>,
+        /// The version of the service, unless the change is a deployment.
+        version: Option<u64>,
+    },
+    /// A deployer has requested a change that only an administrator may make.
+    #[error("permission denied: a deployer cannot {change}; an administrator must deploy this change once")]
+    NeedsAdmin { change: String },
+    #[error("cannot roll back stack {stack}: {reason}")]
+    CannotRollBack { stack: String, reason: String },
     /// A rollback was requested for a service that has no previous spec.
     #[error("service {service} does not have a previous spec")]
     NoPreviousSpec { service: ServiceId },
@@ -274,6 +292,7 @@ impl Refusal {
                 RefusalKind::AlreadyExists
             }
             Self::OutOfSequence => RefusalKind::OutOfSequence,
+            Self::NeedsAdmin { .. } => RefusalKind::PermissionDenied,
             Self::Invalid { .. }
             | Self::OverLimit { .. }
             | Self::ContentSize { .. }
@@ -293,6 +312,8 @@ impl Refusal {
             | Self::ContentInUse { .. }
             | Self::NoIngress
             | Self::NoPreviousSpec { .. }
+            | Self::Opens { .. }
+            | Self::CannotRollBack { .. }
             | Self::PinnedByVolumes { .. }
             | Self::CannotRun { .. }
             | Self::VolumeCannotMove { .. }

@@ -1,6 +1,6 @@
 //! Checks a service's routes against the rest of its spec and the cluster. [`crate::label::Routes`] parses them.
 
-pub(crate) mod access;
+pub(crate) mod nesting;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(crate) fn check_options(spec: &ServiceSpec, stored: Option<&ServiceSpec>) ->
         Some((key, need)) => {
             Err(invalid(key, format!("the option applies to no {need}; add one, or remove the label")))
         }
-        None => access::check_nested(spec),
+        None => nesting::check_nested(spec),
     }
 }
 
@@ -108,7 +108,7 @@ fn check_secrets(store: &Store, spec: &ServiceSpec) -> Result<(), Refusal> {
 }
 
 /// Returns the one of `routes` that receives the requests for `host` and `path`.
-fn covering<'a>(
+pub(crate) fn covering<'a>(
     routes: impl IntoIterator<Item = &'a Route>,
     host: &Host,
     path: &Prefix,
@@ -241,7 +241,7 @@ pub fn warnings(before: &Store, after: &Store, service: &Service) -> Vec<String>
     all.extend(
         exposures(spec).filter(|it| old.is_none_or(|old| exposures(&old.spec).all(|known| known != *it))),
     );
-    let has_new_restriction = access::restrictions(spec)
+    let has_new_restriction = nesting::restrictions(spec)
         .any(|(key, _)| old.is_none_or(|old| old.spec.labels.get(key).is_none_or(|it| it == OFF)));
     for route in &spec.routing().routes {
         all.extend(
@@ -254,8 +254,10 @@ pub fn warnings(before: &Store, after: &Store, service: &Service) -> Vec<String>
             ));
         }
         if has_new_restriction || old.is_none_or(|old| old.spec.route_like(route).is_none()) {
-            all.extend(access::nested_in_other(after, spec, route));
-            all.extend(access::bypass(spec, spec, route).or_else(|| access::bypass(&old?.spec, spec, route)));
+            all.extend(nesting::nested_in_other(after, spec, route));
+            all.extend(
+                nesting::bypass(spec, spec, route).or_else(|| nesting::bypass(&old?.spec, spec, route)),
+            );
         }
         if route.scheme != Scheme::Https && route.options.basic_auth.is_some() {
             all.push(format!("route {route} accepts passwords over plain HTTP"));
@@ -319,6 +321,10 @@ fn key_notice(before: &Store, after: &Store, spec: &ServiceSpec) -> Option<Strin
 }
 
 /// Returns the key and the value of the label with which `spec` turns `option` on for `route`.
-fn restriction<'a>(spec: &'a ServiceSpec, option: &str, route: &Route) -> Option<(&'a String, &'a String)> {
+pub(crate) fn restriction<'a>(
+    spec: &'a ServiceSpec,
+    option: &str,
+    route: &Route,
+) -> Option<(&'a String, &'a String)> {
     option_for(&spec.labels, option, &route.to_string()).filter(|(_, value)| *value != OFF)
 }

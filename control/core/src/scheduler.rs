@@ -32,7 +32,7 @@ use crate::store::{Change, Delta, Store, VolumeGroup, VolumeObstacle};
 use candidates::Candidates;
 use failures::Failures;
 use filter::Explanation;
-pub(crate) use filter::is_suitable;
+pub(crate) use filter::{is_suitable, needs_place_of};
 use load::NodeLoads;
 pub(crate) use load::takes_tasks;
 use pending::{GroupKey, PendingTasks};
@@ -92,6 +92,7 @@ impl Scheduler {
             | Change::Service(_)
             | Change::Secret(_)
             | Change::Config(_)
+            | Change::Revision(_)
             | Change::Certificate(_)
             | Change::VolumeSet(_)
             | Change::Volume(_) => {}

@@ -22,7 +22,6 @@ mod container_options;
 mod equivalence;
 mod task_spec;
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +30,6 @@ use ipnet::IpNet;
 use mesh_route::{Route, Routing};
 use minicbor::{Decode, Encode};
 
-use crate::id::NetworkId;
 use crate::label::{self, ClusterValues, NetworkValues, NodeValues, Parsed, ServiceValues};
 use crate::name::Name;
 use crate::port::{Port, Protocol, PublishedPort};
@@ -76,14 +74,20 @@ pub struct ServiceSpec {
     /// none. They are sent to nodes that pull the image and are never returned by the API.
     #[n(7)]
     pub registry_login: SecretString,
-    /// Whether the client listed the networks in the deprecated API field `Spec.Networks`. If so, the API returns them
-    /// in that field.
-    #[cbor(n(9), skip_if = "mesh_encoding::is_default")]
-    pub legacy_networks: bool,
-    /// The driver options for each of the service's networks. They have no effect, and are stored only so that the API
-    /// can return them.
-    #[cbor(n(10), skip_if = "mesh_encoding::is_default")]
-    pub network_options: BTreeMap<NetworkId, Labels>,
+    #[n(8)]
+    pub spelling: Spelling,
+}
+
+/// The places where a client has written a spec in another way than the API would, such as explicit defaults. Only
+/// `mesh_convert::spelling` reads the text. It has no effect on the service, so all spellings are equal.
+#[derive(Debug, Clone, Default, Encode, Decode)]
+#[cbor(transparent)]
+pub struct Spelling(#[n(0)] pub String);
+
+impl PartialEq for Spelling {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
 }
 
 impl ServiceSpec {
@@ -95,6 +99,17 @@ impl ServiceSpec {
     /// Returns the route with the host and path of `other`.
     pub(crate) fn route_like(&self, other: &Route) -> Option<&Route> {
         self.routing().routes.iter().find(|it| it.host == other.host && it.path == other.path)
+    }
+
+    /// Returns the name of the service's stack.
+    pub fn stack(&self) -> Option<&str> {
+        self.labels.get(label::STACK).map(String::as_str)
+    }
+
+    /// Returns whether the service asks for the number of `port`, which is never so for a dynamic port.
+    pub(crate) fn publishes(&self, port: PublishedPort) -> bool {
+        let is_same = |it: &PublishedPort| (it.published, it.protocol) == (port.published, port.protocol);
+        port.published.is_some() && self.endpoint.ports.iter().any(is_same)
     }
 
     pub(crate) fn publishes_tcp(&self, port: u16) -> bool {

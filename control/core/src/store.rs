@@ -22,6 +22,7 @@ mod lookup;
 mod read;
 mod routes;
 mod snapshot;
+mod stacks;
 #[cfg(test)]
 mod tests;
 mod transaction;
@@ -33,8 +34,10 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
-use crate::id::{ConfigKind, NetworkId, NodeId, SecretKind, ServiceId, TaskId, VolumeKey, VolumeSetId};
-use crate::object::{Cluster, Network, Node, Service, Task, Volume, VolumeSet};
+use crate::id::{
+    ConfigKind, NetworkId, NodeId, RevisionKey, SecretKind, ServiceId, TaskId, VolumeKey, VolumeSetId,
+};
+use crate::object::{Cluster, Network, Node, Revision, Service, Task, Volume, VolumeSet};
 use crate::port::{Port, Protocol};
 use crate::spec::TaskSpec;
 
@@ -87,6 +90,7 @@ pub struct Store {
     configs: ContentTable<ConfigKind>,
     volume_sets: OrdMap<VolumeSetId, Arc<VolumeSet>>,
     volumes: OrdMap<VolumeKey, Arc<Volume>>,
+    revisions: OrdMap<RevisionKey, Arc<Revision>>,
     audit: audit::AuditTrail,
     certificates: certificates::CertificateTable,
     /// The most recently allocated address in each network. The search for the next address starts after it.
@@ -100,6 +104,7 @@ pub struct Store {
     service_names: OrdMap<Arc<str>, ServiceId>,
     network_names: OrdMap<String, NetworkId>,
     service_networks: OrdSet<(NetworkId, ServiceId)>,
+    stack_services: OrdSet<(Arc<str>, ServiceId)>,
     routes: routes::RouteIndex,
     slots: OrdSet<(ServiceId, u32, TaskId)>,
     placed: OrdSet<(NodeId, TaskId)>,

@@ -34,7 +34,7 @@ impl Users {
 }
 
 /// A person or program that authenticates to the API with a client certificate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct User {
     #[n(0)]
     pub role: UserRole,
@@ -49,7 +49,7 @@ pub struct User {
 }
 
 /// The permissions of a user.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum UserRole {
     /// Read-only access. Credentials and other confidential values are hidden.
     #[n(0)]
@@ -57,13 +57,17 @@ pub enum UserRole {
     /// Full access, which is equivalent to root on every node.
     #[n(1)]
     Admin,
+    /// May change only what runs inside the stack with this name. See `command/stack/deployer.rs`.
+    #[n(2)]
+    Deployer(#[n(0)] String),
 }
 
 impl UserRole {
-    pub fn as_str(self) -> &'static str {
+    pub fn as_str(&self) -> &'static str {
         match self {
             Self::Viewer => "viewer",
             Self::Admin => "admin",
+            Self::Deployer(_) => "deployer",
         }
     }
 }

@@ -7,7 +7,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use axum::http::StatusCode;
-use mesh_api_server::error::ApiError;
+use mesh_api::engine::ErrorCode;
+use mesh_api_server::error::{ApiError, refusal_code};
 use mesh_core::command::Refusal;
 use mesh_dataplane::DataplaneError;
 use mesh_identity::files::FileError;
@@ -230,7 +231,14 @@ impl From<DaemonError> for ApiError {
             | DaemonError::UnsupportedHost { .. }
             | DaemonError::Part { .. } => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self::Refused { status, message: error.to_string() }
+        let code = match &error {
+            DaemonError::AlreadyMember => Some(ErrorCode::AlreadyMember),
+            DaemonError::JoinTimeout => Some(ErrorCode::JoinTimeout),
+            DaemonError::RejoinTimeout => Some(ErrorCode::RejoinTimeout),
+            DaemonError::Refused(refusal) => refusal_code(refusal),
+            _ => None,
+        };
+        Self::new(status, code, error.to_string())
     }
 }
 

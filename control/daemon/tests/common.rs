@@ -368,8 +368,7 @@ pub fn service(name: &str, replicas: u32) -> ServiceSpec {
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         registry_login: mesh_core::secret::SecretString::default(),
-        legacy_networks: false,
-        network_options: [].into(),
+        spelling: mesh_core::spec::Spelling::default(),
     }
 }
 

@@ -123,7 +123,8 @@ impl Session {
 
     pub fn report(&self, tasks: &[TaskId], state: TaskState, message: &str) {
         let (timestamp, message) = (mesh_rpc::clock::now(), message.to_owned());
-        let status = TaskStatus { state, timestamp, message, err: String::new(), container: None };
+        let status =
+            TaskStatus { cause: None, state, timestamp, message, err: String::new(), container: None };
         let statuses: Vec<_> = tasks.iter().map(|task| (*task, status.clone())).collect();
         self.send(Kind::Statuses(Statuses { number: 1, statuses: Some(seal(&statuses)) }));
     }

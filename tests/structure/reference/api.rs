@@ -19,11 +19,12 @@ use super::{doc_comment, page};
 use crate::sources::Sources;
 
 const SERVER: &str = "control/api/server/src";
-const TYPES: [&str; 8] = [
+const TYPES: [&str; 9] = [
     "control/api/types/src/certificate.rs",
     "control/api/types/src/map.rs",
     "control/api/types/src/mesh.rs",
     "control/api/types/src/mesh/path.rs",
+    "control/api/types/src/mesh/rollout.rs",
     "control/api/types/src/mesh/stack.rs",
     "control/api/types/src/mesh/watch.rs",
     "control/api/types/src/policy.rs",

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_api::engine::network::HOST_NETWORK;
-use mesh_api::label::{OWN_NAMES, START_GRACE, UNTIL_EXIT, is_name};
+use mesh_api::label::{IF_STATELESS, KEEP_RUNNING, OWN_NAMES, SCHEDULE, START_GRACE, UNTIL_EXIT, is_name};
 use mesh_template::Budget;
 use serde_json::Value;
 
@@ -15,9 +15,8 @@ use crate::model::{Project, Service};
 /// The time that a task has to pass its first health check. Compose has no limit, but a broken release must fail.
 const DEFAULT_START_GRACE: &str = "10m";
 
-/// Gives the services of the adapted `project` Compose's behaviour. `written` is the `services` section of the merged
-/// file. A label that the file sets keeps its value.
-pub fn apply(project: &mut Project, written: &Value, warnings: &mut Vec<ComposeError>) {
+/// Gives the services of the adapted `project` Compose's behaviour. A label that the file sets keeps its value.
+pub fn apply(project: &mut Project, warnings: &mut Vec<ComposeError>) {
     let mut owners = BTreeMap::<String, usize>::new();
     for name in project.services.iter().flat_map(|(name, service)| dns_names(name, service)) {
         *owners.entry(name).or_default() += 1;
@@ -26,15 +25,16 @@ pub fn apply(project: &mut Project, written: &Value, warnings: &mut Vec<ComposeE
     for (name, service) in &mut project.services {
         set_own_names(name, service, &owners);
         warnings.extend(warn_about_listener(name, service));
-        let deploy = &service.deploy;
-        // The author of these policies relies on a failed health check to end the task.
-        if deploy.update_config.is_none() && deploy.restart_policy.is_none() {
-            set_default(service, START_GRACE, DEFAULT_START_GRACE);
-        }
-        if has_compose_restart(service, &written[name]) {
+        set_default(service, START_GRACE, DEFAULT_START_GRACE);
+        set_update_defaults(service);
+        if may_finish(service) {
             set_default(service, UNTIL_EXIT, "on");
             if service.restart.is_empty() {
                 "on-failure".clone_into(&mut service.restart);
+                // The exit of a server is an outage. Unlike the restart policy, this label can change without a restart.
+                if is_public(service) {
+                    service.deploy.labels.entry(KEEP_RUNNING.to_owned()).or_insert_with(|| "on".to_owned());
+                }
             }
         }
         if let Some(entrypoint) = service.entrypoint.as_mut().filter(|it| it.is_empty() || **it == [""]) {
@@ -59,7 +59,8 @@ pub fn apply(project: &mut Project, written: &Value, warnings: &mut Vec<ComposeE
     }
 }
 
-/// Warns about the settings of `project` that suggest that its author expects the effects of [`apply`].
+/// Warns about the settings of `project` that suggest that its author expects the effects of [`apply`]. `written` is
+/// the `services` section of the merged file.
 pub fn warn(project: &Project, written: &Value, warnings: &mut Vec<ComposeError>) {
     for (name, service) in &project.services {
         let mut differs = |key: &str, effect: &str| {
@@ -67,7 +68,9 @@ pub fn warn(project: &Project, written: &Value, warnings: &mut Vec<ComposeError>
                 format!("{effect}, or pass `--dialect compose` for the behaviour of `docker compose`");
             warnings.push(ComposeError::new(format!("services.{name}.{key}"), message));
         };
-        if has_compose_restart(service, &written[name])
+        if written[name].get("deploy").is_none()
+            && may_finish(service)
+            && !is_public(service)
             && service.restart.is_empty()
             && !service.command.is_empty()
         {
@@ -84,13 +87,48 @@ pub fn warn(project: &Project, written: &Value, warnings: &mut Vec<ComposeError>
     }
 }
 
-/// Returns whether the service may stay finished. A job and a service with a `deploy` section restart as in Swarm.
-/// By default, so does a service with published ports or routes, because its exit is an outage.
-fn has_compose_restart(service: &Service, written: &Value) -> bool {
-    written.get("deploy").is_none()
-        && (!is_public(service) || !service.restart.is_empty())
-        && service.deploy.mode.is_empty()
+fn is_job(service: &Service) -> bool {
+    service.deploy.mode.ends_with("-job") || service.deploy.labels.contains_key(SCHEDULE)
+}
+
+/// Returns whether the service may stay finished. Jobs, global services and a `restart_policy` behave as in Swarm.
+fn may_finish(service: &Service) -> bool {
+    !is_job(service)
+        && service.deploy.mode != "global"
+        && service.deploy.restart_policy.is_none()
         && !matches!(service.restart.as_str(), "always" | "unless-stopped")
+}
+
+/// Keeps a public service without data available through a bad release. Only a node knows whether the image has volumes,
+/// so [`IF_STATELESS`] names the settings that the file has not chosen.
+fn set_update_defaults(service: &mut Service) {
+    let has_data =
+        service.volumes.iter().any(|it| !it.read_only && it.kind != "tmpfs" && it.driver_opts.is_none());
+    let uses_host = service.network_mode == HOST_NETWORK
+        || !service.devices.is_empty()
+        || service.ports.iter().any(|it| it.mode == "host");
+    if !is_public(service) || is_job(service) || has_data || uses_host {
+        return;
+    }
+    let deploy = &mut service.deploy;
+    let update = deploy.update_config.get_or_insert_default();
+    let mut chosen = Vec::new();
+    for (name, setting, default) in [
+        ("order", &mut update.order, "start-first"),
+        ("failure-action", &mut update.failure_action, "rollback"),
+    ] {
+        if setting.is_empty() {
+            default.clone_into(setting);
+            chosen.push(name);
+        }
+    }
+    let rollback = deploy.rollback_config.get_or_insert_default();
+    if rollback.order.is_empty() {
+        rollback.order.clone_from(&update.order);
+    }
+    if !chosen.is_empty() {
+        deploy.labels.entry(IF_STATELESS.to_owned()).or_insert_with(|| chosen.join(","));
+    }
 }
 
 fn dns_names(name: &str, service: &Service) -> BTreeSet<String> {

@@ -15,16 +15,17 @@ fn container(text: &str) -> ContainerSpec {
 }
 
 #[test]
-fn only_service_without_deploy_section_stays_finished() {
+fn restart_defaults_depend_only_on_restart_settings() {
     for (text, condition, until_exit, has_grace) in [
         ("@", Some("on-failure"), true, true),
         ("@mem_limit: 1g", Some("on-failure"), true, true),
         ("@restart: 'no'", Some("none"), true, true),
-        ("@ports: [80]", None, false, true),
-        ("@labels: {mesh.https: 'a:80'}", None, false, true),
+        ("@ports: [80]", Some("on-failure"), true, true),
+        ("@labels: {mesh.https: 'a:80'}", Some("on-failure"), true, true),
         ("@restart: always", Some("any"), false, true),
-        ("@deploy: {replicas: 1}", None, false, true),
-        ("@deploy: {update_config: {order: start-first}}", None, false, false),
+        ("@deploy: {replicas: 1}", Some("on-failure"), true, true),
+        ("@deploy: {update_config: {order: start-first}}", Some("on-failure"), true, true),
+        ("@deploy: {labels: {mesh.schedule: manual}}", None, false, true),
         ("{version: '3.8', services: {web: {image: a}}}", None, false, false),
     ] {
         let policy = stack(text).services.remove(0).task_template.restart_policy;
@@ -36,6 +37,37 @@ fn only_service_without_deploy_section_stays_finished() {
             "{text}"
         );
     }
+}
+
+#[test]
+fn only_public_service_without_data_starts_first_and_rolls_back() {
+    for (settings, expected) in [
+        ("ports: [80]", "start-first rollback start-first"),
+        (
+            "labels: {mesh.http: 'a:80'}, tmpfs: [/tmp], volumes: ['/a:/a:ro']",
+            "start-first rollback start-first",
+        ),
+        ("ports: [80], deploy: {update_config: {order: stop-first}}", "stop-first rollback stop-first"),
+        ("ports: [80], deploy: {update_config: {failure_action: pause}}", "start-first pause start-first"),
+        ("ports: [80], volumes: [/data]", ""),
+        ("ports: [80], volumes: ['/a:/a']", ""),
+        ("ports: [{target: 80, mode: host}]", ""),
+        ("ports: [80], deploy: {mode: replicated-job}", ""),
+        ("init: true", ""),
+    ] {
+        let file = format!("services: {{web: {{image: a, {settings}}}}}");
+        let spec = stack(&file).services.remove(0);
+        let [update, rollback] = [spec.update_config, spec.rollback_config].map(Option::unwrap_or_default);
+        assert_eq!(
+            [update.order, update.failure_action, rollback.order].join(" ").trim(),
+            expected,
+            "{settings}"
+        );
+    }
+    assert_eq!(
+        stack("{version: '3', services: {web: {image: a, ports: [80]}}}").services[0].update_config,
+        None
+    );
 }
 
 #[test]

@@ -7,7 +7,7 @@ use mesh_api::engine::service::{NAMESPACE_LABEL, Service, TaskSpec};
 use mesh_api::engine::task::Task;
 use mesh_api::human::{printable, short_task_name};
 use mesh_api::map::{ClusterUsage, EdgeRequests, MapEdge, ServiceMap};
-use mesh_api::mesh::{Diagnostics, Flow, PathRoute, PeerPath, Vip};
+use mesh_api::mesh::{Diagnostics, Flow, PathRoute, PeerPath, Rollout, Vip};
 use mesh_api::percent_encode;
 use mesh_api::policy::ConnectionCheck;
 
@@ -55,21 +55,8 @@ pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     if let Some(status) = &service.update_status {
         let map: ServiceMap = daemon.get(&query.service_map_path()).await?;
         let state = update_state(&service, &map.tasks);
-        let tasks = if state.is_some() { daemon.tasks(&service.id).await? } else { Vec::new() };
-        // Do not compare the whole spec, because a task's spec includes defaults that the service's spec omits.
-        let is_current = |spec: &TaskSpec| {
-            spec.container_spec == service.spec.task_template.container_spec
-                && spec.force_update == service.spec.task_template.force_update
-        };
-        // The old and new specs can look identical, for example after redaction for the viewer role. In that case,
-        // count a task as updated only if it was created after the update started.
-        let look_same = service.previous_spec.as_ref().is_some_and(|spec| is_current(&spec.task_template));
-        let is_new = |task: &Task| {
-            is_current(&task.spec) && (!look_same || Some(&task.created_at) >= status.started_at.as_ref())
-        };
-        let is_done =
-            |task: &Task| task.desired_state == "running" && task.status.state == "running" && is_new(task);
-        let done = tasks.iter().filter(|task| is_done(task)).count();
+        let rollout: Rollout = daemon.get(&format!("/mesh/v1/services/{}/rollout", service.id)).await?;
+        let done = rollout.replicas.iter().filter(|it| it.state == "running" && it.error.is_empty()).count();
         let desired = service.service_status.as_ref().map_or(0, |status| status.desired_tasks);
         let finished = if status.state == "completed" {
             (Health::Good, "completed")
@@ -82,7 +69,7 @@ pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
                 h2 { "Update " (badge(health, name)) }
                 @if state.is_some() { p.progress { progress value=(done) max=(desired) {} span { (done) " of " (desired) " tasks" } } }
                 p { (status.message) }
-                @if !status.canary_analysis.is_empty() && !status.message.contains(&status.canary_analysis) {
+                @if !status.canary_analysis.is_empty() && status.reason.is_none() {
                     p { "Canary analysis " (status.canary_analysis) }
                 }
             }

@@ -7,6 +7,7 @@ use maud::{Markup, html};
 use mesh_api::engine::service::{Obstacle, Service};
 use mesh_api::human::human_duration;
 use mesh_api::map::{MapEdge, MapParty, TaskTraffic, Utilization};
+use mesh_api::mesh::RolloutReason;
 use mesh_api::percent_encode;
 use percent_encoding::percent_decode_str;
 
@@ -135,8 +136,10 @@ pub fn update_state(service: &Service, tasks: &[TaskTraffic]) -> Option<(Health,
             (Health::Failing, "canary failing")
         }
         "updating" => (Health::Unknown, "updating"),
-        "paused" if status.canary_analysis.starts_with("held") => (Health::Degraded, "canary held"),
-        "paused" if status.message.starts_with(mesh_api::mesh::CANARY_MESSAGE) => (Health::Unknown, "canary"),
+        "paused" if status.reason == Some(RolloutReason::CanaryUndecided) => {
+            (Health::Degraded, "canary held")
+        }
+        "paused" if status.reason == Some(RolloutReason::Canary) => (Health::Unknown, "canary"),
         "paused" | "rollback_paused" => (Health::Failing, "paused"),
         "rollback_started" => (Health::Degraded, "rolling back"),
         _ => return None,

@@ -94,7 +94,7 @@ impl Container<'_> {
                     return Err(error);
                 }
                 let message = format!("cannot stat {path} in container {}: HTTP status {status}", self.name);
-                return Err(CliError::Daemon { status, message });
+                return Err(CliError::Daemon { status, code: None, message });
             }
             Err(error) => return Err(error),
         };

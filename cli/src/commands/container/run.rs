@@ -5,6 +5,7 @@ use std::path::absolute;
 
 use clap::Args;
 use futures_util::future::join_all;
+use mesh_api::engine::ErrorCode;
 use mesh_api::engine::container::{ContainerCreated, ContainerWait};
 use nix::sys::signal::Signal;
 use serde_json::{Map, Value, json};
@@ -73,7 +74,7 @@ pub async fn run(args: &RunArgs, client: &Client, output: &mut Output) -> Result
 }
 
 /// Maps an error message to the exit status of `docker run`: 127 if the command does not exist, 126 if it cannot be
-/// executed, and 125 otherwise. The API has no error codes, so this searches the message text, as Docker's CLI does.
+/// executed, and 125 otherwise. The text comes from the OCI runtime, so this searches it, as Docker's CLI does.
 fn failure_status(message: &str) -> u8 {
     let message = message.to_ascii_lowercase();
     let mentions = |causes: [&str; 2]| causes.iter().any(|cause| message.contains(cause));
@@ -141,7 +142,8 @@ async fn create(args: &RunArgs, client: &Client, output: &mut Output) -> Result<
     let path = format!("/containers/create?name={}", percent_encode(&args.name));
     let spec = spec(args)?;
     let created = match client.http().post::<ContainerCreated>(&path, &spec).await {
-        Err(error) if error.is_not_found() && error.to_string().contains("No such image") => {
+        // A Docker Engine sends no code.
+        Err(CliError::Daemon { status: 404, code: None | Some(ErrorCode::NoSuchImage), .. }) => {
             let image = spec["Image"].as_str().unwrap_or_default();
             output.note(&format!("Unable to find image '{image}' locally"));
             image::fetch(image, !output.interactive, client, output).await?;

@@ -105,7 +105,7 @@ async fn sample(args: &StatsArgs, client: &Client) -> Result<Sample, CliError> {
             Ok(stats) => found.push(stats),
             // Skip a container that has exited since it was listed.
             Err(CliError::Daemon { status: 404 | 409, .. }) if all => {}
-            Err(CliError::Daemon { status: 503, message }) if all => drop(warnings.insert(message)),
+            Err(CliError::Daemon { status: 503, message, .. }) if all => drop(warnings.insert(message)),
             Err(error) => return Err(error),
         }
     }
@@ -135,7 +135,7 @@ async fn running_ids(client: &Client, warnings: &mut BTreeSet<String>) -> Result
         Ok(tasks) => {
             Ok(tasks.into_iter().filter(|task| task.status.state == "running").map(|task| task.id).collect())
         }
-        Err(CliError::Daemon { status: 503, message }) => {
+        Err(CliError::Daemon { status: 503, message, .. }) => {
             warnings.extend(client.info().await?.swarm.control_available.then_some(message));
             let own = client.containers(&Filters::default(), false).await?;
             Ok(own.into_iter().map(|container| container.id).collect())

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use mesh_api::engine::ErrorCode;
 use mesh_api::engine::node::Node;
 use mesh_api::mesh::{Object, WatchEvent};
 use tokio::time::timeout;
@@ -156,16 +157,11 @@ async fn watch_role(id: &str, role: Role, own: bool, client: &Client) -> Result<
     match watch_until(client, "/mesh/v1/watch?kinds=node", on_event).await {
         // If meshctl is connected to the demoted node itself, the watch request fails once that node is a worker. This
         // error therefore means that the demotion is complete.
-        Err(CliError::Daemon { message, .. }) if own && role == Role::Worker && is_worker_error(&message) => {
+        Err(CliError::Daemon { code: Some(ErrorCode::NotManager), .. }) if own && role == Role::Worker => {
             Ok(())
         }
         outcome => outcome,
     }
-}
-
-/// Returns whether the daemon rejected a request because its node is a worker.
-pub fn is_worker_error(message: &str) -> bool {
-    message.contains("Worker nodes can't be used")
 }
 
 /// The state of a node as reported by a watch event.

@@ -8,7 +8,7 @@ use crate::error::CliError;
 use crate::output::Output;
 use crate::output::list::{ListArgs, Listing, Row};
 use crate::output::natural_order::natural_order;
-use crate::output::text::{short_id, short_image};
+use crate::output::text::short_id;
 
 /// Arguments of `meshctl service ls`.
 #[derive(Debug, Args)]
@@ -43,35 +43,34 @@ pub async fn run(args: &LsArgs, client: &Client, output: &mut Output) -> Result<
 
 /// Prints services, sorted by name.
 pub fn list_services(services: Vec<Service>, args: &ListArgs, output: &mut Output) -> Result<(), CliError> {
-    listing(services, args.no_trunc).show(args, output)
+    listing(services, args).show(args, output)
 }
 
-fn listing(services: Vec<Service>, no_trunc: bool) -> Listing<'static> {
+fn listing(services: Vec<Service>, args: &ListArgs) -> Listing<'static> {
     let count =
         if services.iter().any(|it| it.schedule_status.is_some()) { FIELDS.len() } else { DOCKER_FIELDS };
     let fields = &FIELDS[..count];
     // Sort the rows instead of the services, because a `Service` is large and expensive to move.
     let mut rows: Vec<(String, Row)> = services
         .into_iter()
-        .map(|service| (service.spec.name.clone(), row(&service, fields, no_trunc)))
+        .map(|service| (service.spec.name.clone(), row(&service, fields, args)))
         .collect();
     rows.sort_by(|(one, _), (other, _)| natural_order(one, other));
     let rows = rows.into_iter().map(|(_, row)| row).collect();
     Listing { fields, columns: &COLUMNS[..count], rows }
 }
 
-fn row(service: &Service, fields: &[(&'static str, &'static str)], no_trunc: bool) -> Row {
+fn row(service: &Service, fields: &[(&'static str, &'static str)], args: &ListArgs) -> Row {
     let spec = &service.spec;
-    let image = spec.task_template.container_spec.as_ref().map(|container| container.image.clone());
     let (schedule, now) = (service.schedule_status.as_ref(), jiff::Timestamp::now().as_second());
     Row::new(
         fields,
         [
-            if no_trunc { service.id.clone() } else { short_id(&service.id) },
+            if args.no_trunc { service.id.clone() } else { short_id(&service.id) },
             spec.name.clone(),
             mode_name(spec.mode.as_ref()).to_owned(),
             replicas(service),
-            short_image(&image.unwrap_or_default()).to_owned(),
+            args.image(&service.pinned_image()),
             ports_column(service),
             schedule.map(|it| it.describe_next(now)).unwrap_or_default(),
             schedule.map(|it| it.describe_last(now)).unwrap_or_default(),
@@ -202,7 +201,8 @@ mod tests {
             {"ID":"baaaaaaaaaaaaaaaaaaaaaaaa","Spec":{"Name":"agent","TaskTemplate":{"ContainerSpec":{"Image":"x:latest"}},
             "Mode":{"Global":{}}},"ServiceStatus":{"RunningTasks":3,"DesiredTasks":3}}]"#;
         let services: Vec<Service> = decode(services.as_bytes()).unwrap();
-        let text = captured(|output| listing(services, false).show(&ListArgs::default(), output));
+        let text =
+            captured(|output| listing(services, &ListArgs::default()).show(&ListArgs::default(), output));
         assert_eq!(
             text,
             "ID             NAME      MODE         REPLICAS               IMAGE           PORTS\n\
@@ -217,7 +217,10 @@ mod tests {
         let services = format!("[{}]", ["n10", "n2", "n1"].map(service).join(","));
         let services: Vec<Service> = decode(services.as_bytes()).unwrap();
         let args = ListArgs { quiet: true, ..ListArgs::default() };
-        assert_eq!(captured(|output| listing(services, false).show(&args, output)), "n1id\nn2id\nn10id\n");
+        assert_eq!(
+            captured(|output| listing(services, &ListArgs::default()).show(&args, output)),
+            "n1id\nn2id\nn10id\n"
+        );
     }
 
     #[test]

@@ -5,7 +5,7 @@ use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::Service;
 
 use super::flags::WaitFlags;
-use super::wait::{ServiceChange, Waiter};
+use super::wait::{ServiceChange, follow};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
@@ -47,7 +47,7 @@ pub async fn run(args: &RebalanceArgs, client: &Client, output: &mut Output) -> 
     for name in &names {
         let service = client.service(name).await.map_err(|error| error.or_no_such("service", name))?;
         match client.rebalance_service(&service.id, args.parallelism).await {
-            Err(CliError::Daemon { status: 400 | 409, message }) if args.services.is_empty() => {
+            Err(CliError::Daemon { status: 400 | 409, message, .. }) if args.services.is_empty() => {
                 output.note(&format!("skipping {name}: {message}"));
                 continue;
             }
@@ -58,7 +58,7 @@ pub async fn run(args: &RebalanceArgs, client: &Client, output: &mut Output) -> 
         if !args.wait.detach {
             // Do not use `wait_for_service` here. It returns `Ok` after Ctrl-C, so the loop would continue with the
             // next service.
-            Waiter::new(args.wait, client, output).wait(&[change]).await?;
+            follow(&[change], args.wait, client, output).await?;
         }
     }
     Ok(())

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::flags::WaitFlags;
-use super::wait::{ServiceChange, Waiter};
+use super::wait::{ServiceChange, follow};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
@@ -34,5 +34,5 @@ pub async fn run(args: &RunArgs, client: &Client, output: &mut Output) -> Result
     }
     let change = ServiceChange { run: Some(run), ..ServiceChange::of(&service, name) };
     // `wait_for_service` succeeds after Ctrl-C, which a script would mistake for a successful run.
-    Waiter::new(WaitFlags { quiet: args.quiet, ..WaitFlags::default() }, client, output).wait(&[change]).await
+    follow(&[change], WaitFlags { quiet: args.quiet, ..WaitFlags::default() }, client, output).await
 }

@@ -1,9 +1,11 @@
 //! The `meshctl service update` command.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::ServiceSpec;
-use mesh_api::label::{KEPT_LABELS, UNSET, is_access_option};
+use mesh_api::label::{CONFIRM_OPENING, LOOPBACK_PORTS};
 
 use super::flags::container_lists::{ContainerListAddFlags, ContainerListRmFlags};
 use super::flags::lists::{ListAddFlags, ListRmFlags, NetworkIds};
@@ -12,7 +14,7 @@ use super::flags::secret_config::SecretConfigUpdateFlags;
 use super::flags::{SpecFlags, WaitFlags};
 use super::rollback;
 use super::wait::{ServiceChange, wait_for_service};
-use crate::client::Client;
+use crate::client::{Client, ImageOptions};
 use crate::commands::force_counter::increment;
 use crate::error::CliError;
 use crate::output::Output;
@@ -21,7 +23,7 @@ use crate::parse::shell_words::ShellWords;
 /// Arguments of `meshctl service update`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl service update --replicas 5 web\n  meshctl service update --image mesh/whoami:2 --update-order start-first web\n  meshctl service update --publish-add 8081:80 --label-add tier=front web\n  meshctl service update --publish-rm 80 web\n  meshctl service update --publish-add shop.example.com:80/https web\n  meshctl service update --allow-from-add app:5432 db\n  meshctl service update --protocol 9090/grpc --retry /shop.Cart/Get --request-timeout 5s cart"
+    after_help = "Examples:\n  meshctl service update --replicas 5 web\n  meshctl service update --image mesh/whoami:2 --update-order start-first web\n  meshctl service update --publish-add 8081:80 --label-add tier=front web\n  meshctl service update --publish-rm 80 web\n  meshctl service update --publish-add shop.example.com:80/https web\n  meshctl service update --allow-from-add app:5432 db\n  meshctl service update --label-rm mesh.allow --confirm-opening db\n  meshctl service update --label-add mesh.hold=2m db\n  meshctl service update --protocol 9090/grpc --retry /shop.Cart/Get --request-timeout 5s cart"
 )]
 pub struct UpdateArgs {
     /// Service name or ID
@@ -38,6 +40,9 @@ pub struct UpdateArgs {
     /// Roll back to the previous specification
     #[arg(long)]
     rollback: bool,
+    /// Confirm that the update removes a restriction of access, such as a policy label or a password
+    #[arg(long, conflicts_with = "rollback")]
+    confirm_opening: bool,
     #[command(flatten)]
     lists_added: ListAddFlags,
     #[command(flatten)]
@@ -70,7 +75,10 @@ pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Res
             Err(CliError::Usage("other flags may not be combined with --rollback".to_owned()))
         };
     }
-    let image = args.spec.image_options(&spec);
+    if args.confirm_opening {
+        spec.labels.insert(CONFIRM_OPENING.to_owned(), service.version.index.to_string());
+    }
+    let image = ImageOptions { refresh: args.image.is_some(), ..args.spec.image_options(&spec) };
     let updated = client.update_service(&service.id, service.version.index, &spec, &image).await?;
     for warning in &updated {
         output.note(warning);
@@ -96,7 +104,7 @@ async fn network_ids(args: &UpdateArgs, client: &Client) -> Result<NetworkIds, C
 }
 
 fn apply(args: &UpdateArgs, spec: &mut ServiceSpec, networks: &NetworkIds) -> Result<(), CliError> {
-    let before = spec.labels.clone();
+    let before = published(spec);
     if args.force {
         spec.task_template.force_update = increment("ForceUpdate", spec.task_template.force_update)?;
     }
@@ -113,11 +121,22 @@ fn apply(args: &UpdateArgs, spec: &mut ServiceSpec, networks: &NetworkIds) -> Re
     args.lists_removed.apply(spec, networks)?;
     args.lists_added.apply(spec, networks)?;
     args.policy.apply(spec)?;
-    // The daemon keeps a policy label that is merely missing, so `--label-rm` has to request the removal.
-    for key in before.keys().filter(|key| KEPT_LABELS.contains(&key.as_str()) || is_access_option(key)) {
-        spec.labels.entry(key.to_owned()).or_insert_with(|| UNSET.to_owned());
+    // A port that is no longer published loses its entry, which the user may never have written.
+    let removed = &before - &published(spec);
+    if let Some(list) = spec.labels.remove(LOOPBACK_PORTS) {
+        let is_kept = |entry: &&str| !removed.contains(entry.trim().trim_end_matches("/tcp"));
+        let kept: Vec<_> = list.split(',').filter(is_kept).collect();
+        spec.labels.extend((!kept.is_empty()).then(|| (LOOPBACK_PORTS.to_owned(), kept.join(","))));
     }
     Ok(())
+}
+
+/// Returns the published ports, each as `PORT` or `PORT/udp`.
+fn published(spec: &ServiceSpec) -> BTreeSet<String> {
+    let ports = spec.endpoint_spec.iter().flat_map(|it| &it.ports);
+    ports
+        .map(|it| format!("{}{}", it.published_port, if it.protocol == "udp" { "/udp" } else { "" }))
+        .collect()
 }
 
 #[cfg(test)]
@@ -153,12 +172,10 @@ mod tests {
     }
 
     #[test]
-    fn label_rm_requests_removal_of_policy_label() {
-        let mut spec = changed("--allow-from-add app --allow-egress-add none");
-        let line = Line::try_parse_from(["update", "--label-rm", "mesh.allow", "web"]).unwrap();
-        apply(&line.args, &mut spec, &NetworkIds::new()).unwrap();
-        assert_eq!(spec.labels["mesh.allow"], UNSET);
-        assert_eq!(spec.labels["mesh.egress"], "none");
+    fn removed_port_leaves_list_of_loopback_ports() {
+        let label = "--label-add mesh.loopback-ports=8080/tcp";
+        assert_eq!(changed(label).labels[LOOPBACK_PORTS], "8080/tcp");
+        assert!(!changed(&format!("{label} --publish-rm 80")).labels.contains_key(LOOPBACK_PORTS));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use self::archive::ImageArchive;
 use self::builder::Builder;
 pub use self::builder::Tool;
 use self::send::inspect;
-pub use self::send::{prune_images, send_images};
+pub use self::send::{prune_images, send_images, upload_images};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
@@ -48,6 +48,7 @@ pub async fn build_images(
     builds: &[Build],
     tool: Option<Tool>,
     quiet: bool,
+    is_deployer: bool,
     client: &Client,
     output: &mut Output,
 ) -> Result<Vec<BuiltImage>, CliError> {
@@ -62,7 +63,7 @@ pub async fn build_images(
         builds.iter().map(|build| platform(build, &architectures)).collect::<Result<Vec<_>, _>>()?;
     let builder = Builder::find(tool, quiet).await?;
     let mut tagged = Vec::new();
-    for name in builds.iter().flat_map(Build::names) {
+    for name in builds.iter().flat_map(Build::names).filter(|_| !is_deployer) {
         tagged.extend(inspect(name, client).await?.map(|image| (name, image.id)));
     }
     let images = run_builds(builds.iter().zip(platforms), &builder, output).await;

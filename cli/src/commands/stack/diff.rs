@@ -8,7 +8,8 @@ use mesh_compose::IMAGE_LABEL;
 use serde_json::Value;
 
 use super::directories;
-use super::plan::{Deployment, StackFlags, describe_effect};
+use super::outcome::describe_effect;
+use super::plan::{Deployment, StackFlags};
 use super::traffic::find_blocked;
 use crate::client::Client;
 use crate::error::CliError;
@@ -27,14 +28,14 @@ pub struct DiffArgs {
     stack: StackFlags,
 }
 
-/// Prints the objects that a deployment would create (`+`), change (`~`) or remove (`-`), and the omitted policy
-/// labels that it would keep (`=`). Also prints the observed traffic that it would block (`!`).
+/// Prints the objects that a deployment would create (`+`), change (`~`) or remove (`-`).
+/// Also prints the observed traffic that it would block (`!`).
 pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let deployment = Deployment::read(&args.stack, client, output).await?;
-    let plan = deployment.plan(client, output).await?;
+    let plan = deployment.plan(&deployment.request(&args.stack), client).await?;
     let blocked = find_blocked(&plan, &deployment.pruned, client, output).await?;
     let paths = &deployment.stack.client_paths;
-    for line in &paths.report {
+    for line in plan.warnings.iter().chain(&paths.report) {
         output.note(line);
     }
     let volume = |it| format!("+ volume {}", directories::describe(it, args.stack.fill_volumes));
@@ -52,26 +53,22 @@ pub async fn run(args: &DiffArgs, client: &Client, output: &mut Output) -> Resul
                 .map(|it| format!("~ {kind} {}: labels", it.version)),
         );
     }
-    lines.extend(deployment.pruned.iter().map(|service| format!("- service {}", service.spec.name)));
+    lines.extend(plan.removed.iter().map(|object| format!("- {object}")));
     for service in &plan.services {
         let Some(current) = &service.current else {
             lines.push(format!("+ service {}", service.spec.name));
             lines.extend(service.spec.describe_routes().iter().map(|route| format!("    route {route}")));
             continue;
         };
-        if let Some(effect) = describe_effect(service) {
+        if let Some(effect) = describe_effect(service.effect) {
             lines.push(format!("~ service {}", service.spec.name));
             lines.extend(changes(current, &service.spec).iter().map(|change| format!("    {change}")));
             lines.push(format!("    {effect}"));
         }
     }
-    for (kind, names) in [("secret", &plan.obsolete_secrets), ("config", &plan.obsolete_configs)] {
-        lines.extend(names.iter().map(|name| format!("- {kind} {name}")));
-    }
     if lines.is_empty() {
         output.note("No changes.");
     }
-    lines.extend(plan.services.iter().flat_map(|it| &it.kept_policy).map(|kept| format!("= {kept}")));
     lines.extend(blocked.iter().map(|message| format!("! {message}")));
     Ok(lines.iter().try_for_each(|line| output.line(line))?)
 }

@@ -70,6 +70,23 @@ pub struct Files {
 }
 
 impl FileFlags {
+    /// Returns the name that `stack deploy` gives the stack of these files.
+    pub fn stack_name(compose_file: &[String], env_file: &[PathBuf]) -> Result<String, CliError> {
+        let flags = Self {
+            compose_file: compose_file.into(),
+            env_file: env_file.into(),
+            profile: Vec::new(),
+            dialect: None,
+        };
+        let files = flags.open()?;
+        // A variable that only a deployment needs, such as a version, may be missing.
+        let compose = files.preview().or_else(|error| {
+            let literal = files.read(None, false).ok().map(|(compose, _)| compose);
+            literal.filter(|it| it.name().is_none_or(|name| !name.contains('$'))).ok_or(error)
+        })?;
+        files.project_name(&compose)
+    }
+
     /// Reads the files that the flags name, or finds them as `docker compose` does. Relative paths in all files are
     /// resolved against the directory of the first file, or against the current directory if the first file is `-`.
     pub fn open(&self) -> Result<Files, CliError> {
@@ -115,6 +132,13 @@ impl Files {
     ) -> Result<(Compose, LoadContext), CliError> {
         let context = LoadContext { dialect, budget: Budget::default(), ..self.context.clone() };
         Ok((Compose::read(&self.sources, &context, interpolate)?, context))
+    }
+
+    /// Merges the files in any dialect in which they are valid. The stack's own dialect can be found only by its name.
+    pub fn preview(&self) -> Result<Compose, CliError> {
+        let other =
+            || [Dialect::Swarm, Dialect::Compose].into_iter().find_map(|it| self.read(Some(it), true).ok());
+        Ok(self.read(self.context.dialect, true).or_else(|error| other().ok_or(error))?.0)
     }
 
     /// Returns the value of `COMPOSE_PROJECT_NAME`, the top-level name or the directory's name. Fails if there is none.

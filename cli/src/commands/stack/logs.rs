@@ -3,8 +3,8 @@
 use clap::Args;
 use mesh_api::engine::filter::Filters;
 
-use super::name::{stack_name, with_stack};
-use crate::client::{Client, percent_encode};
+use super::name::{StackName, stack_path, with_stack};
+use crate::client::Client;
 use crate::commands::logs::{LogFlags, previous, print};
 use crate::error::CliError;
 use crate::output::Output;
@@ -13,9 +13,8 @@ use crate::output::Output;
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  meshctl stack logs shop\n  meshctl stack logs -f --tail 10 shop")]
 pub struct LogsArgs {
-    /// Name of the stack
-    #[arg(value_name = "STACK", value_parser = stack_name)]
-    stack: String,
+    #[command(flatten)]
+    stack: StackName,
     #[command(flatten)]
     flags: LogFlags,
 }
@@ -26,6 +25,7 @@ pub async fn run(
     client: &Client,
     output: &mut Output,
 ) -> Result<(), CliError> {
+    let stack = &stack.find()?;
     if flags.previous {
         let tasks = client.tasks(&with_stack(Filters::default(), stack)).await?;
         if tasks.is_empty() {
@@ -33,5 +33,5 @@ pub async fn run(
         }
         return previous::print_ended(flags, stack, &tasks, client, output).await;
     }
-    print(flags, &flags.path(&format!("/mesh/v1/stacks/{}", percent_encode(stack))), client, output).await
+    print(flags, &flags.path(&stack_path(stack)), client, output).await
 }

@@ -1,6 +1,7 @@
 //! Checks the networks of a stack against those that already exist.
 
 use ipnet::IpNet;
+use mesh_api::engine::filter::Filters;
 use mesh_api::engine::network::{ENCRYPTED_OPTION, MTU_OPTION, Network, NetworkCreate, VNI_OPTION};
 
 use crate::client::Client;
@@ -9,23 +10,24 @@ use crate::output::Output;
 
 /// Fails if one of the external `networks` is missing or is not a cluster network.
 pub async fn check_external(networks: &[String], client: &Client) -> Result<(), CliError> {
+    let all = if networks.is_empty() { Vec::new() } else { client.networks(&Filters::default()).await? };
     for name in networks {
         let invalid = |reason: String| {
             CliError::Failed(format!("network {name:?} is declared as external, but {reason}"))
         };
-        match client.network(name).await {
-            Ok(network) if network.scope == "swarm" => {}
-            Ok(network) => {
-                let scope = network.scope;
+        match all.iter().filter(|it| it.name == *name || it.id == *name).max_by_key(|it| it.scope == "swarm")
+        {
+            Some(network) if network.scope == "swarm" => {}
+            Some(network) => {
+                let scope = &network.scope;
                 return Err(invalid(format!("it is not in the right scope: {scope:?} instead of \"swarm\"")));
             }
-            Err(error) if error.is_not_found() => {
+            None => {
                 return Err(invalid(format!(
                     "could not be found. You need to create a swarm-scoped network before the stack is deployed: \
                      `meshctl network create {name}`"
                 )));
             }
-            Err(error) => return Err(error),
         }
     }
     Ok(())

@@ -1,26 +1,23 @@
 //! Compares Compose files with the cluster, for `stack deploy` and `stack diff`. Nothing here changes the cluster.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use clap::{Args, ValueEnum};
-use mesh_api::engine::content::{Base64, ConfigReference, ContentSpec, SecretReference};
+use mesh_api::engine::content::Base64;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::{Service, ServiceSpec};
-use mesh_api::label::{REUSE_ANONYMOUS_VOLUMES, VOLUME_SCOPE};
-use mesh_api::mesh::{
-    ImageLookup, PlannedContent, PlannedService, ServiceEffect, StackPlan, StackProblem, StackRequest,
-};
+use mesh_api::label::REUSE_ANONYMOUS_VOLUMES;
+use mesh_api::mesh::{ImageLookup, StackOptions, StackPlan, StackProblem, StackRequest, StackStatus};
 use mesh_compose::{Build, Compose, IMAGE_LABEL, ImageName, ResolveImage, Stack};
 
 use super::build::{BuiltImage, Tool, build_images};
 use super::directories::{self, Fill};
 use super::files::{FileFlags, warn};
-use super::name::{stack_name, with_stack};
+use super::name::{stack_name, stack_path, with_stack};
 use super::networks::{check_external, check_unchanged};
 use super::project::{self, Project};
 use crate::client::{Client, ImageOptions};
-use crate::commands::force_counter::increment;
-use crate::commands::service::flags::secret_config::ContentReference;
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -37,6 +34,9 @@ pub struct StackFlags {
     /// Prune services that are no longer referenced
     #[arg(long)]
     prune: bool,
+    /// Confirm that the change removes a restriction of access, such as a policy label or a password
+    #[arg(long)]
+    confirm_opening: bool,
     /// Whether a writable directory with content, such as ./data, fills the new volume that replaces it. An existing
     /// volume is never changed [default: ask]
     #[arg(long, value_name = "ANSWER")]
@@ -76,15 +76,18 @@ pub struct Deployment {
     /// The desired stack, without the networks that already exist.
     pub stack: Stack,
     /// The deployed services that the Compose files still define, keyed by name.
-    pub existing: BTreeMap<String, Service>,
+    existing: BTreeMap<String, Service>,
     /// The services that `--prune` removes.
     pub pruned: Vec<Service>,
     /// The new value of `attachable` for each existing network in which it changes, by name.
     pub attachable: BTreeMap<String, bool>,
     /// The images that `--build` has produced. They have not been sent to the cluster.
     pub images: Vec<BuiltImage>,
-    /// The options of the request that creates or updates each service, by service name.
-    pub options: BTreeMap<String, ImageOptions>,
+    /// The status of the stack before the deployment.
+    pub status: StackStatus,
+    /// The settings for each service's image, by service name.
+    lookups: BTreeMap<String, ImageLookup>,
+    commit: String,
 }
 
 impl Deployment {
@@ -93,10 +96,19 @@ impl Deployment {
     pub async fn read(flags: &StackFlags, client: &Client, output: &mut Output) -> Result<Self, CliError> {
         let Project { name, compose, mut context } =
             Project::read(&flags.files, flags.stack.as_deref(), client, output).await?;
+        let status: StackStatus = client.http().get(&stack_path(&name)).await?;
+        let commit = git_commit(&context.base_dir).await.unwrap_or_default();
         // Build first, because the cluster may change during a long build.
         let images = if flags.build {
-            build_images(&compose.builds(&name, &context)?, flags.builder, flags.quiet, client, output)
-                .await?
+            build_images(
+                &compose.builds(&name, &context)?,
+                flags.builder,
+                flags.quiet,
+                status.is_deployer,
+                client,
+                output,
+            )
+            .await?
         } else {
             Vec::new()
         };
@@ -105,7 +117,10 @@ impl Deployment {
         let container =
             |it: &Service| Some((it.spec.name.clone(), it.spec.task_template.container_spec.clone()?));
         context.deployed.containers = services.iter().filter_map(container).collect();
-        if compose.mounts_client_directory(&context) {
+        if status.is_deployer {
+            let mounts = context.deployed.containers.values().flat_map(|it| &it.mounts);
+            context.deployed.volumes = mounts.map(|it| it.source.clone()).collect();
+        } else if compose.mounts_client_directory(&context) {
             context.deployed.volumes = directories::volume_names(client).await?;
         }
         let mut stack = compose.stack(&name, &context)?;
@@ -118,7 +133,6 @@ impl Deployment {
         let (mut existing, mut pruned) = (BTreeMap::new(), Vec::new());
         for service in services {
             if let Some(spec) = stack.services.iter_mut().find(|spec| spec.name == service.spec.name) {
-                spec.task_template.force_update = service.spec.task_template.force_update;
                 // A change of the dialect or version must not leave the data in anonymous volumes behind.
                 if let Some((key, value)) = service.spec.labels.get_key_value(REUSE_ANONYMOUS_VOLUMES) {
                     spec.labels.entry(key.clone()).or_insert_with(|| value.clone());
@@ -138,20 +152,25 @@ impl Deployment {
                 }
             }
         }
-        let mut deployment =
-            Self { name, compose, stack, existing, pruned, attachable, images, options: BTreeMap::new() };
-        deployment.choose_images(flags, client, output).await?;
+        let mut deployment = Self {
+            name,
+            compose,
+            stack,
+            existing,
+            pruned,
+            attachable,
+            images,
+            status,
+            commit,
+            lookups: BTreeMap::new(),
+        };
+        deployment.choose_images(flags, output)?;
         Ok(deployment)
     }
 
     /// Gives each service its built image, its current image, or a name that the plan resolves. Fails if an image
     /// can come only from a build, and `--build` is not set.
-    async fn choose_images(
-        &mut self,
-        flags: &StackFlags,
-        client: &Client,
-        output: &mut Output,
-    ) -> Result<(), CliError> {
+    fn choose_images(&mut self, flags: &StackFlags, output: &mut Output) -> Result<(), CliError> {
         let default = match flags.resolve_image {
             ResolveFlag::Always => ResolveImage::Always,
             ResolveFlag::Changed => ResolveImage::Changed,
@@ -171,9 +190,9 @@ impl Deployment {
                     spec.task_template.placement.get_or_insert_default().platforms = platforms.collect();
                     // A registry may have an unrelated image under a generated name. After a rollback, the tag of a
                     // built image still names the failed release.
+                    let was_built = current.image().contains('@') && !self.status.revisions.is_empty();
                     if *origin == ImageName::Generated
-                        || (!self.stack.pull_policies.contains_key(&spec.name)
-                            && has_built_image(current, &self.name, client).await?)
+                        || (was_built && !self.stack.pull_policies.contains_key(&spec.name))
                     {
                         output.note(&format!("Service {} keeps its built image", spec.name));
                         resolve = ResolveImage::Never;
@@ -191,8 +210,13 @@ impl Deployment {
             {
                 image(spec).clone_from(&current.image);
             }
-            let options = ImageOptions::new(spec, flags.with_registry_auth, resolve == ResolveImage::Never);
-            self.options.insert(spec.name.clone(), options);
+            let login = ImageOptions::new(spec, flags.with_registry_auth, false).login;
+            let lookup = ImageLookup {
+                resolve: resolve != ResolveImage::Never,
+                refresh: resolve == ResolveImage::Always,
+                registry_auth: login.map(|login| Base64(login.to_header())),
+            };
+            self.lookups.insert(spec.name.clone(), lookup);
         }
         if !flags.build && !self.stack.built_images.is_empty() {
             output.note("warning: the `build` sections are ignored; to build the images, add --build");
@@ -200,98 +224,54 @@ impl Deployment {
         Ok(())
     }
 
-    /// Requests a dry run of the deployment from the daemon, and prints its warnings. Fails if the daemon would reject
-    /// an object. The error gives the object's location in the Compose files.
-    pub async fn plan(&self, client: &Client, output: &mut Output) -> Result<StackPlan, CliError> {
-        let lookup = |options: &ImageOptions| ImageLookup {
-            resolve: !options.no_resolve,
-            registry_auth: options.login.as_ref().map(|login| Base64(login.to_header())),
-        };
-        let request = StackRequest {
+    pub fn request(&self, flags: &StackFlags) -> StackRequest {
+        StackRequest {
             networks: self.stack.networks.clone(),
-            removed_services: self.pruned.iter().map(|service| service.id.clone()).collect(),
+            attachable: self.attachable.clone(),
+            shared_volumes: directories::shared(&self.stack).map(str::to_owned).collect(),
+            commit: self.commit.clone(),
+            options: StackOptions { prune: flags.prune, confirm_opening: flags.confirm_opening },
             secrets: self.stack.secrets.clone(),
             configs: self.stack.configs.clone(),
             services: self.stack.services.clone(),
-            images: self.options.iter().map(|(name, options)| (name.clone(), lookup(options))).collect(),
-        };
-        let mut plan: StackPlan = client.http().post("/mesh/v1/stacks/plan", &request).await?;
-        // An object that the files declare, but do not create, is external.
-        for (kind, own, obsolete) in [
-            ("secret", &request.secrets, &mut plan.obsolete_secrets),
-            ("config", &request.configs, &mut plan.obsolete_configs),
-        ] {
-            let is_declared = |name: &String| self.stack.keys.contains_key(&(kind, name.clone()));
-            obsolete.retain(|name| !is_declared(name) || own.iter().any(|it| it.name == *name));
+            images: self.lookups.clone(),
         }
-        plan.warnings.iter().for_each(|warning| output.note(warning));
-        let Some(StackProblem { kind, name, mut message }) = plan.problem else { return Ok(plan) };
-        let mut volumes = self.stack.client_paths.volumes.iter().filter(|_| message.contains(VOLUME_SCOPE));
-        if let Some((_, key)) = volumes.find(|(name, _)| message.contains(&format!("{name} "))) {
+    }
+
+    /// Requests a dry run from the daemon. Fails if it would reject an object, with the object's place in the files.
+    pub async fn plan(&self, request: &StackRequest, client: &Client) -> Result<StackPlan, CliError> {
+        let plan: StackPlan = match client
+            .http()
+            .post(&format!("{}/plan", stack_path(&self.name)), request)
+            .await
+        {
+            Err(CliError::Daemon { status: 413, message, .. }) => {
+                return Err(CliError::Failed(format!(
+                    "the stack is too large ({message}); put large files into an image, or make them `external`"
+                )));
+            }
+            plan => plan?,
+        };
+        let Some(StackProblem { kind, name, mut message, volume }) = plan.problem else { return Ok(plan) };
+        if let Some(key) = volume.and_then(|volume| self.stack.client_paths.volumes.get(&volume)) {
             message =
                 format!("{message}. For a directory, add `{key}: {{labels: …}}` to the top-level `volumes`");
+        }
+        if name.is_empty() {
+            return Err(CliError::Failed(message));
         }
         let key = self.stack.keys.iter().find(|((of, known), _)| *of == kind && *known == name);
         Err(self.compose.error(key.map_or(&name, |(_, key)| key), message).into())
     }
-
-    /// Adopts the images and the versions of secrets and configs from `plan`. Also increments `ForceUpdate` in the specs
-    /// of failed jobs, so that the deployment runs those jobs again.
-    pub fn adopt(&mut self, plan: &StackPlan) -> Result<(), CliError> {
-        let Stack { secrets, configs, services, .. } = &mut self.stack;
-        rename::<SecretReference>(secrets, &plan.secrets, services);
-        rename::<ConfigReference>(configs, &plan.configs, services);
-        for (spec, planned) in services.iter_mut().zip(&plan.services) {
-            spec.adopt_route_secrets(&plan.secrets);
-            if planned.is_failed_job {
-                spec.task_template.force_update = increment("ForceUpdate", spec.task_template.force_update)?;
-            }
-            let options = self.options.entry(spec.name.clone()).or_default();
-            options.deployment = Some(plan.deployment).filter(|id| *id != 0);
-            if let Some(container) = &planned.spec.task_template.container_spec {
-                image(spec).clone_from(&container.image);
-                options.no_resolve = true;
-            }
-        }
-        Ok(())
-    }
 }
 
-fn rename<R: ContentReference>(
-    contents: &mut [ContentSpec],
-    planned: &[PlannedContent],
-    services: &mut [ServiceSpec],
-) {
-    for (content, planned) in contents.iter_mut().zip(planned) {
-        content.name.clone_from(&planned.version);
-    }
-    for reference in services.iter_mut().flat_map(|spec| R::list(spec).iter_mut().flatten()) {
-        if let Some(planned) = planned.iter().find(|planned| planned.name == reference.name()) {
-            reference.set("", &planned.version);
-        }
-    }
-}
-
-/// Returns whether the service is pinned to an image that `--build` has sent to the connected node for `stack`.
-async fn has_built_image(spec: &ServiceSpec, stack: &str, client: &Client) -> Result<bool, CliError> {
-    let built = client.images(&with_stack(Filters::default(), stack)).await?;
-    let container = spec.task_template.container_spec.as_ref();
-    Ok(container.is_some_and(|container| built.iter().any(|it| container.image.ends_with(&it.id))))
+/// Returns the commit that is checked out in `dir`, followed by `-dirty` if tracked files have changed.
+async fn git_commit(dir: &Path) -> Option<String> {
+    let arguments = "-c core.fsmonitor=false describe --always --dirty --abbrev=12 --exclude=*".split(' ');
+    let ran = tokio::process::Command::new("git").args(arguments).current_dir(dir).output().await.ok()?;
+    ran.status.success().then(|| String::from_utf8_lossy(&ran.stdout).trim().to_owned())
 }
 
 fn image(spec: &mut ServiceSpec) -> &mut String {
     &mut spec.task_template.container_spec.get_or_insert_default().image
-}
-
-/// Describes the effect of a deployment on the tasks of an existing service. Returns `None` if the service is up to date.
-pub fn describe_effect(planned: &PlannedService) -> Option<&'static str> {
-    Some(match planned.effect {
-        _ if planned.is_failed_job => "the job has failed and runs again",
-        ServiceEffect::Unchanged => return None,
-        ServiceEffect::KeepsTasks => "no task is replaced",
-        ServiceEffect::ReplacesTasks => "its tasks are replaced",
-        ServiceEffect::RunsJob => "the job runs again",
-        ServiceEffect::RestartsTasks => "its failed tasks start again",
-        ServiceEffect::ContinuesUpdate => "its unfinished update continues",
-    })
 }

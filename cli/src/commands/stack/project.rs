@@ -34,13 +34,7 @@ impl Project {
         let mut files = flags.open()?;
         files.context.project_name = name.map(str::to_owned);
         let chosen = files.context.dialect;
-        // The stack's record can be found only by its name, and the files may be valid only in the recorded dialect.
-        let (preview, _) = files.read(chosen, true).or_else(|error| {
-            [Dialect::Swarm, Dialect::Compose]
-                .into_iter()
-                .find_map(|it| files.read(Some(it), true).ok())
-                .ok_or(error)
-        })?;
+        let preview = files.preview()?;
         let is_named = name.is_some();
         let name = name.map_or_else(|| files.project_name(&preview), |name| Ok(name.to_owned()))?;
         let is_implied = !is_named && preview.name() != Some(&name);

@@ -7,7 +7,7 @@ use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::Service;
 use mesh_api::mesh::{Object, WatchEvent};
 
-use super::name::{stack_name, with_stack};
+use super::name::{NameFlags, stack_name, with_stack};
 use crate::client::{Client, ContentKind};
 use crate::error::CliError;
 use crate::output::Output;
@@ -17,9 +17,11 @@ use crate::watch::watch_until;
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  meshctl stack rm shop\n  meshctl stack rm --detach=false shop blog")]
 pub struct RmArgs {
-    /// Names of stacks
-    #[arg(required = true, value_name = "STACK", value_parser = stack_name)]
+    /// Names of stacks [default: as for `stack deploy`]
+    #[arg(id = "stack", value_name = "STACK", value_parser = stack_name)]
     stacks: Vec<String>,
+    #[command(flatten)]
+    name: NameFlags,
     /// Do not wait for stack removal [default: true]
     #[arg(
         short,
@@ -39,7 +41,8 @@ pub struct RmArgs {
 /// error, continues and fails at the end.
 pub async fn run(args: &RmArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let mut failed = false;
-    for stack in &args.stacks {
+    let found = args.stacks.is_empty().then(|| args.name.find()).transpose()?;
+    for stack in args.stacks.iter().chain(&found) {
         let filters = with_stack(Filters::default(), stack);
         let services = client.services(&filters).await?;
         let outcome = remove_services(&services, client, output).await?;
@@ -60,7 +63,7 @@ pub async fn run(args: &RmArgs, client: &Client, output: &mut Output) -> Result<
 /// The result of removing a group of stack objects. When results are combined, `Failed` overrides `Removed`, which
 /// overrides `Nothing`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RemovalOutcome {
+enum RemovalOutcome {
     /// There were no objects to remove.
     Nothing,
     /// All objects were removed.
@@ -98,8 +101,8 @@ impl RemovalOutcome {
     }
 }
 
-/// Removes services in name order. `stack deploy --prune` also uses this.
-pub async fn remove_services(
+/// Removes services in name order.
+async fn remove_services(
     services: &[Service],
     client: &Client,
     output: &mut Output,

@@ -2,44 +2,55 @@
 
 use clap::Args;
 use mesh_api::engine::filter::Filters;
-use mesh_api::mesh::StackRolledBack;
-use mesh_api::percent_encode;
+use mesh_api::mesh::{StackOptions, StackPlan};
 
-use super::name::{stack_name, with_stack};
+use super::name::{StackName, stack_path, with_stack};
+use super::outcome;
 use crate::client::Client;
-use crate::commands::service::flags::WaitFlags;
-use crate::commands::service::wait::{ServiceChange, wait_for_services};
 use crate::error::CliError;
 use crate::output::Output;
 
 /// Arguments of `meshctl stack rollback`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Undoes the last `meshctl stack deploy` that changed a service. Jobs, such as migrations, are \
-                        neither undone nor run again. Network policy stays unchanged.\
-                        \n\nExamples:\n  meshctl stack rollback shop"
+    after_help = "Deploys an earlier revision again. Each further rollback goes further back. Volume data, secrets and \
+                        restrictions of access stay as they are, and no job runs again.\
+                        \n\nExamples:\n  meshctl stack rollback shop\n  meshctl stack rollback --to 3 shop"
 )]
+#[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
 pub struct RollbackArgs {
-    /// Name of the stack
-    #[arg(value_name = "STACK", value_parser = stack_name)]
-    stack: String,
     #[command(flatten)]
-    wait: WaitFlags,
+    stack: StackName,
+    /// The revision to restore, from `stack history` [default: the last one that has worked before the current one]
+    #[arg(long, value_name = "REVISION")]
+    to: Option<u32>,
+    /// Remove the services that the revision does not have
+    #[arg(long)]
+    prune: bool,
+    /// Confirm that a restricted port or route returns to a service without that restriction
+    #[arg(long)]
+    confirm_opening: bool,
+    /// Exit as soon as the revision is stored, instead of waiting for its result
+    #[arg(short, long)]
+    detach: bool,
+    /// Suppress progress output
+    #[arg(short, long)]
+    quiet: bool,
 }
 
-/// Rolls back all services of the stack's last deployment at once, and waits for them unless `--detach` is set.
+/// Restores a revision in one transaction, and waits for it unless `--detach` is set.
 pub async fn run(args: &RollbackArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let services = client.services(&with_stack(Filters::default(), &args.stack)).await?;
-    if services.is_empty() {
-        return Err(CliError::NoSuch { kind: "stack", name: args.stack.clone() });
+    let name = args.stack.find()?;
+    let mut pruned = client.services(&with_stack(Filters::default(), &name)).await?;
+    let path =
+        format!("{}/rollback?to={}", stack_path(&name), args.to.map(|it| it.to_string()).unwrap_or_default());
+    let options = StackOptions { prune: args.prune, confirm_opening: args.confirm_opening };
+    let done: StackPlan = client.http().post(&path, &options).await?;
+    done.restores.iter().try_for_each(|number| output.line(&format!("Restoring revision {number}")))?;
+    outcome::show_changes(&done, output)?;
+    if args.detach {
+        return outcome::detach(&name, &done, output);
     }
-    let path = format!("/mesh/v1/stacks/{}/rollback", percent_encode(&args.stack));
-    let done: StackRolledBack = client.http().post(&path, &()).await?;
-    done.warnings.iter().for_each(|warning| output.note(warning));
-    let mut changes = Vec::new();
-    for service in services.iter().filter(|service| done.services.contains(&service.id)) {
-        output.line(&format!("Rolling back service {}", service.spec.name))?;
-        changes.push(ServiceChange { rollback: true, ..ServiceChange::of(service, &service.spec.name) });
-    }
-    wait_for_services(&changes, args.wait, client, output).await
+    pruned.retain(|old| args.prune && done.services.iter().all(|it| it.spec.name != old.spec.name));
+    outcome::wait(&name, &done, &pruned, args.quiet, client, output).await
 }

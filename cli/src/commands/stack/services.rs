@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::name::{stack_name, with_stack};
+use super::name::{StackName, with_stack};
 use crate::client::Client;
 use crate::commands::service::list_services;
 use crate::error::CliError;
@@ -15,18 +15,18 @@ use crate::output::list::ListArgs;
     after_help = "Examples:\n  meshctl stack services shop\n  meshctl stack services shop --format '{{.Name}} {{.Replicas}}'"
 )]
 pub struct ServicesArgs {
-    /// Name of the stack
-    #[arg(value_name = "STACK", value_parser = stack_name)]
-    stack: String,
+    #[command(flatten)]
+    stack: StackName,
     #[command(flatten)]
     list: ListArgs,
 }
 
 /// Lists the services of the stack, sorted by name.
 pub async fn run(args: &ServicesArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let services = client.services(&with_stack(args.list.filters(), &args.stack)).await?;
+    let stack = &args.stack.find()?;
+    let services = client.services(&with_stack(args.list.filters(), stack)).await?;
     if services.is_empty() {
-        output.note(&format!("Nothing found in stack: {}", args.stack));
+        output.note(&format!("Nothing found in stack: {stack}"));
         return Ok(());
     }
     list_services(services, &args.list, output)

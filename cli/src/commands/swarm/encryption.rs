@@ -63,7 +63,7 @@ pub async fn wait(wanted: &str, client: &Client, output: &mut Output) -> Result<
                 std::iter::once(stage).chain(waiting).collect::<Vec<_>>().join("; ")
             }
             // The switch continues after an election.
-            Err(CliError::Daemon { status: 503, message }) => message,
+            Err(CliError::Daemon { status: 503, message, .. }) => message,
             Err(error) => return Err(error),
         };
         if Instant::now() >= report_at && obstacles != printed {

@@ -97,6 +97,7 @@ fn subject(object: &Object) -> Option<Subject> {
         Object::VolumeSet(it) => ("volume", it.id.to_string(), it.names.first().cloned().unwrap_or_default()),
         Object::Volume(it) => ("volume", it.key().to_string(), it.name.clone()),
         Object::Certificate(it) => ("certificate", it.key().to_string(), it.host.to_string()),
+        Object::Revision(it) => ("revision", it.number.to_string(), it.stack.clone()),
         Object::Network(_) | Object::Task(_) => return None,
     };
     Some(Subject { kind, id, name })
@@ -130,7 +131,7 @@ fn values(object: &Object) -> Value {
             "Availability": crate::node::availability_name(it.spec.availability),
         }),
         Object::Service(it) => {
-            let mut fields = json!(service::show_spec(&it.spec));
+            let mut fields = json!(service::show_canonical(&it.spec));
             fields["RegistryAuth"] = json!(it.spec.registry_login.expose());
             fields["JobIteration"] = json!(it.job.map(|job| job.iteration));
             fields["Rebalance"] = json!(it.rebalance.as_ref().map(|rebalance| rebalance.started_at.0));
@@ -144,6 +145,6 @@ fn values(object: &Object) -> Value {
         }
         Object::Network(it) => json!({"Attachable": it.spec.attachable}),
         Object::Certificate(it) => json!({"RenewAt": it.issued.renew_at.0}),
-        Object::Task(_) => Value::Null,
+        Object::Task(_) | Object::Revision(_) => Value::Null,
     }
 }

@@ -194,7 +194,11 @@ pub fn lost_audit_records(count: u64, before: Timestamp) -> FilterableEvent {
 /// and `at` is the timestamp to use for a removal.
 pub fn from_change(change: &Change, store: &Store, at: Timestamp) -> Option<FilterableEvent> {
     match change {
-        Change::Cluster(_) | Change::VolumeSet(_) | Change::Volume(_) | Change::Certificate(_) => None,
+        Change::Cluster(_)
+        | Change::VolumeSet(_)
+        | Change::Volume(_)
+        | Change::Revision(_)
+        | Change::Certificate(_) => None,
         Change::Node(delta) => from_delta(delta, |node| node.meta, node, add_node_changes, at),
         Change::Network(delta) => {
             from_delta(&delta.client_view(), |network| network.meta, network, |_, _, _| {}, at)
@@ -222,9 +226,7 @@ pub fn from_task_incident(change: &Change, store: &Store) -> Option<FilterableEv
     };
     let mut entry = service(store.service(new.service)?);
     entry.set_attribute("task", new.name());
-    if !new.status.err.is_empty() {
-        entry.set_attribute("error", new.status.err.clone());
-    }
+    add_error(&mut entry, new);
     Some(entry.at(action, new.meta.updated_at))
 }
 
@@ -378,8 +380,16 @@ fn task(task: &Task, store: &Store) -> FilterableEvent {
 fn add_task_changes(entry: &mut FilterableEvent, old: &Task, new: &Task) {
     entry.set_if_changed("state", old.status.state.as_str(), new.status.state.as_str());
     entry.set_if_changed("desiredstate", old.desired_state.as_str(), new.desired_state.as_str());
-    if !new.status.err.is_empty() {
-        entry.set_attribute("error", new.status.err.clone());
+    add_error(entry, new);
+}
+
+fn add_error(entry: &mut FilterableEvent, task: &Task) {
+    if !task.status.err.is_empty() {
+        entry.set_attribute("error", task.status.err.clone());
+    }
+    if let Some(cause) = serde_json::json!(task.status.cause.map(crate::service_status::show_cause)).as_str()
+    {
+        entry.set_attribute("cause", cause);
     }
 }
 

@@ -58,7 +58,11 @@ fn test(words: &[String]) -> Result<HealthTest, ConvertError> {
         ("CMD", [program, ..]) if !program.is_empty() => Ok(HealthTest::Exec(rest.to_vec())),
         ("CMD", _) => refuse("CMD requires a program to run".to_owned()),
         ("CMD-SHELL", [line]) if !line.trim().is_empty() => Ok(HealthTest::Shell(line.clone())),
-        ("CMD-SHELL", _) => refuse("CMD-SHELL requires exactly one non-empty command string".to_owned()),
+        // As in Docker, further words become the shell's `$0`, `$1` and so on.
+        ("CMD-SHELL", [_, _, ..]) => {
+            Ok(HealthTest::Exec([&["/bin/sh".to_owned(), "-c".to_owned()], rest].concat()))
+        }
+        ("CMD-SHELL", _) => refuse("CMD-SHELL requires a command".to_owned()),
         _ => refuse(format!(
             "{kind:?}: expected NONE, CMD or CMD-SHELL (for an HTTP health check, set the container label \
              {HEALTH_HTTP}=PORT/PATH)"

@@ -13,30 +13,40 @@ use mesh_core::Obstacle;
 use mesh_core::id::NetworkId;
 use mesh_core::label::Dependency;
 use mesh_core::name::{Name, is_alias};
-use mesh_core::object::{AllocatedPort, Service, TaskState};
+use mesh_core::object::{AllocatedPort, Service};
 use mesh_core::port::{Port, Protocol, PublishMode, PublishedPort};
 use mesh_core::secret::SecretString;
 use mesh_core::spec::{
     DEFAULT_STOP_GRACE_PERIOD, EndpointMode, EndpointSpec, NetworkAttachment, RestartPolicy, ServiceSpec,
-    TaskSpec, UpdateConfig,
+    Spelling, TaskSpec, UpdateConfig,
 };
 use mesh_core::store::Store;
 
 use super::ConvertError;
 use super::{
-    container, container_options, labels, mode, nanos, network, placement, policy, service_status, time_text,
+    container, container_options, labels, mode, nanos, network, placement, policy, service_status, spelling,
+    time_text,
 };
 
 /// Validates and converts a service spec, resolving network names in `store`. Fails if a field is invalid or
 /// unsupported, or if a network is not found.
 pub fn spec(wire: &WireSpec, store: &Store) -> Result<ServiceSpec, ConvertError> {
+    pinned_spec(wire, None, store)
+}
+
+/// Does the work of [`spec`] for a service whose tasks run the image `pinned`, which is its image with a digest.
+pub fn pinned_spec(
+    wire: &WireSpec,
+    pinned: Option<&str>,
+    store: &Store,
+) -> Result<ServiceSpec, ConvertError> {
     let mode = mode::mode(wire.mode.as_ref())?;
     let replacement = |field: &str, config: Option<&WireUpdate>, may_roll_back| match config {
         None => Ok(UpdateConfig::default()),
         Some(_) if mode.is_job() => Err(ConvertError::field(field, "Jobs may not have an update config")),
         Some(config) => policy::update(field, config, may_roll_back),
     };
-    Ok(ServiceSpec {
+    let mut spec = ServiceSpec {
         name: name("Name", &wire.name)?,
         labels: labels("Labels", &wire.labels)?,
         mode,
@@ -47,17 +57,24 @@ pub fn spec(wire: &WireSpec, store: &Store) -> Result<ServiceSpec, ConvertError>
         // Leave the registry credentials empty. Clients send them separately from the spec, and the API never returns
         // them.
         registry_login: SecretString::default(),
-        // Record whether the client used the deprecated `Networks` field, so that responses also fill in that field.
-        legacy_networks: wire.task_template.networks.as_ref().is_none_or(Vec::is_empty)
-            && !attachments(wire).is_empty(),
-        network_options: attachments(wire)
-            .iter()
-            .filter(|wanted| !wanted.driver_opts.is_empty())
-            .filter_map(|wanted| {
-                Some((store.find_network(&wanted.target).ok()?.id, wanted.driver_opts.clone()))
-            })
-            .collect(),
-    })
+        spelling: Spelling::default(),
+    };
+    if let Some(pinned) = pinned {
+        pinned.clone_into(&mut spec.task.container.image);
+    }
+    // As in Swarm, the API names networks by their IDs.
+    let by_id = |wanted: &WireAttachment| match store.find_network(&wanted.target) {
+        Ok(found) if wanted.target != HOST_NETWORK => {
+            WireAttachment { target: found.id.to_string(), ..wanted.clone() }
+        }
+        _ => wanted.clone(),
+    };
+    let networks = Some(attachments(wire).iter().map(by_id).collect::<Vec<_>>()).filter(|it| !it.is_empty());
+    let mut written = WireSpec { mode: Some(mode::show(mode)), ..wire.clone() };
+    written.networks = networks.clone().filter(|_| wire.task_template.networks.is_none());
+    written.task_template.networks = networks;
+    spelling::fill_like_swarm(&mut written);
+    Ok(ServiceSpec { spelling: spelling::record(&show_canonical(&spec), &written), ..spec })
 }
 
 /// Returns the networks in a request, from `TaskTemplate.Networks` or else from the deprecated `Networks`.
@@ -237,7 +254,7 @@ pub fn show(service: &Service, store: &Store) -> WireService {
         schedule_status: service.schedule.as_ref().map(|it| service_status::show_schedule(it).into()),
         rebalance: service.rebalance.as_ref().map(service_status::show_rebalance),
         obstacle: None,
-        eligible_nodes: Vec::new(),
+        image_digest: service.spec.task.container.image.split_once('@').unwrap_or_default().1.to_owned(),
         last_kill_index: 0,
     }
 }
@@ -254,14 +271,8 @@ pub fn show_obstacle(service: &Service, store: &Store) -> Option<WireObstacle> {
         Obstacle::Waiting(awaited) => dependency(awaited, false),
         Obstacle::DependencyFailed(awaited) => dependency(awaited, true),
         Obstacle::TaskFailed(task) => {
-            let error = match task.status.err.as_str() {
-                "" if task.status.state == TaskState::Complete => {
-                    "the task exited with status 0, but should keep running"
-                }
-                "" => "the task was interrupted, and its restart policy forbids a second run",
-                error => error,
-            };
-            WireObstacle::TaskFailed { task_id: task.id.to_string(), error: error.to_owned() }
+            let (error, cause) = service_status::show_failure(task);
+            WireObstacle::TaskFailed { task_id: task.id.to_string(), error, cause }
         }
         Obstacle::NoEligibleNode => WireObstacle::NoEligibleNode,
     })
@@ -285,19 +296,20 @@ fn show_endpoint(service: &Service, store: &Store) -> Endpoint {
     }
 }
 
-/// Converts a service spec to its API representation.
+/// Converts a service spec to its API representation, as its client has written it.
 pub fn show_spec(spec: &ServiceSpec) -> WireSpec {
+    spelling::apply(&spec.spelling, show_canonical(spec))
+}
+
+/// Converts a service spec to the API representation that equal specs share. Its image has the digest.
+pub fn show_canonical(spec: &ServiceSpec) -> WireSpec {
     let replacement =
         |config: &UpdateConfig| (*config != UpdateConfig::default()).then(|| policy::show_update(config));
-    let mut task_template = show_task(&spec.task);
-    for (shown, joined) in task_template.networks.iter_mut().flatten().zip(&spec.task.networks) {
-        shown.driver_opts = spec.network_options.get(&joined.network).cloned().unwrap_or_default();
-    }
     WireSpec {
         name: spec.name.to_string(),
         labels: spec.labels.to_map(),
-        networks: task_template.networks.clone().filter(|_| spec.legacy_networks),
-        task_template,
+        networks: None,
+        task_template: show_task(&spec.task),
         mode: Some(mode::show(spec.mode)),
         update_config: replacement(&spec.update),
         rollback_config: replacement(&spec.rollback),
@@ -305,17 +317,24 @@ pub fn show_spec(spec: &ServiceSpec) -> WireSpec {
     }
 }
 
-/// Fills in the settings that [`show_spec`] omits because they have their default values.
+/// Fills in the settings that the client has left at their defaults.
 pub fn insert_defaults(spec: &mut WireSpec) {
     if let Some(container) = &mut spec.task_template.container_spec {
         container.stop_grace_period.get_or_insert(nanos(DEFAULT_STOP_GRACE_PERIOD));
         container.dns_config.get_or_insert_default();
     }
-    spec.task_template.restart_policy.get_or_insert_with(|| policy::show_restart(&RestartPolicy::default()));
+    let restart = RestartPolicy::default();
+    let policy = spec.task_template.restart_policy.get_or_insert_with(|| policy::show_restart(&restart));
+    policy.delay.get_or_insert(nanos(restart.delay));
+    spec.task_template.resources.get_or_insert_default();
+    spec.task_template.placement.get_or_insert_default();
     // Skip jobs, because the API rejects a job that has an update or rollback config.
     if mode::mode(spec.mode.as_ref()).is_ok_and(|mode| !mode.is_job()) {
         for config in [&mut spec.update_config, &mut spec.rollback_config] {
-            config.get_or_insert_with(|| policy::show_update(&UpdateConfig::default()));
+            let config = config.get_or_insert_with(|| policy::show_update(&UpdateConfig::default()));
+            if config.monitor == 0 {
+                config.monitor = nanos(UpdateConfig::default().monitor);
+            }
         }
     }
 }

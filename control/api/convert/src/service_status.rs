@@ -4,8 +4,11 @@ use mesh_api::engine::Version;
 use mesh_api::engine::cron::{EndedRun, ScheduleStatus as WireSchedule};
 use mesh_api::engine::service::Rebalance as WireRebalance;
 use mesh_api::engine::service::{JobStatus as WireJob, ServiceStatus, UpdateStatus as WireUpdate};
+use mesh_api::engine::task::TaskCause as WireCause;
+use mesh_api::mesh::RolloutReason;
 use mesh_core::object::{
-    JobStatus, NodeState, Rebalance, ScheduleStatus, Service, Task, TaskState, UpdateState, UpdateStatus,
+    CanaryStage, JobStatus, NodeState, Rebalance, ScheduleStatus, Service, Task, TaskCause, TaskState,
+    UpdateState, UpdateStatus,
 };
 use mesh_core::spec::ServiceMode;
 use mesh_core::store::Store;
@@ -25,7 +28,40 @@ pub fn show_update(update: &UpdateStatus) -> WireUpdate {
         message: update.message.clone(),
         canary_analysis: update.analysis.as_ref().map(ToString::to_string).unwrap_or_default(),
         canary_withdrawn: update.analysis.as_ref().is_some_and(|analysis| analysis.is_withdrawn()),
+        reason: canary_reason(update),
     }
+}
+
+/// Returns why the canary of `update` waits for the user, if it does.
+pub fn canary_reason(update: &UpdateStatus) -> Option<RolloutReason> {
+    let is_undecided = update.canary == Some(CanaryStage::Undecided);
+    update.is_held().then_some(if is_undecided {
+        RolloutReason::CanaryUndecided
+    } else {
+        RolloutReason::Canary
+    })
+}
+
+pub fn show_cause(cause: TaskCause) -> WireCause {
+    match cause {
+        TaskCause::Downloading => WireCause::Downloading,
+        TaskCause::Orchestration => WireCause::Orchestration,
+        TaskCause::Exited => WireCause::Exited,
+        TaskCause::Unhealthy => WireCause::Unhealthy,
+        TaskCause::Killed => WireCause::Killed,
+    }
+}
+
+/// Returns the error of a task that has ended although it should not have, and the kind of that error.
+pub fn show_failure(task: &Task) -> (String, Option<WireCause>) {
+    let error = match task.status.err.as_str() {
+        "" if task.status.state == TaskState::Complete => {
+            "the task exited with status 0, but should keep running"
+        }
+        "" => "the task was interrupted, and its restart policy forbids a second run",
+        error => return (error.to_owned(), task.status.cause.map(show_cause)),
+    };
+    (error.to_owned(), Some(WireCause::Orchestration))
 }
 
 /// Returns Docker's name for an update state.
@@ -55,6 +91,7 @@ pub fn show_schedule(status: &ScheduleStatus) -> WireSchedule {
             iteration: run.iteration,
             ended_at: time_text(run.ended_at),
             error: run.error.clone(),
+            cause: run.cause.map(show_cause),
             task_id: run.task.map(|id| id.to_string()),
         }),
         failures: status.failures,
@@ -162,6 +199,9 @@ mod tests {
     #[test]
     fn update_rebalance_and_job_statuses_serialize_to_api_format() {
         let update = UpdateStatus {
+            failure: None,
+            canary: None,
+            index: 0,
             kept_policy: false,
             analysis: None,
             state: UpdateState::RollbackStarted,

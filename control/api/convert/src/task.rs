@@ -6,12 +6,13 @@ use mesh_api::engine::task::{
 };
 use mesh_api::engine::{Map, Version};
 use mesh_core::label::ATTACHMENT;
-use mesh_core::object::{Network, Task, TaskEndpoint, TaskState};
+use mesh_core::object::{Network, Task, TaskCause, TaskEndpoint, TaskState};
 use mesh_core::store::Store;
 
 use super::generic;
 use super::network::split_labels;
 use super::service::{show_port, show_task};
+use super::service_status::show_cause;
 use super::time_text;
 
 /// The hint added to the error text of a task that can only start on the node that holds its volume.
@@ -61,6 +62,7 @@ fn show_status(task: &Task, err: String) -> TaskStatus {
         timestamp: time_text(status.timestamp),
         state: status.state.as_str().to_owned(),
         message: status.message.clone(),
+        cause: if err == status.err { status.cause } else { Some(TaskCause::Orchestration) }.map(show_cause),
         err,
         container_status: status.container.as_ref().map(|container| ContainerStatus {
             container_id: container.container_id.clone(),
@@ -74,7 +76,7 @@ fn show_status(task: &Task, err: String) -> TaskStatus {
 
 /// Returns the error text to show for `task`. If the task is waiting for a specific node, the text explains why.
 /// Otherwise the text is the error in the task's status.
-fn error_text(task: &Task, store: &Store) -> String {
+pub fn error_text(task: &Task, store: &Store) -> String {
     let err = &task.status.err;
     // Check whether the task must run on the node that holds its volume. Such a task is recognizable because it already
     // has a node while it is still pending. Exclude tasks of global services (slot 0), which have a node for a
@@ -112,7 +114,7 @@ fn error_text(task: &Task, store: &Store) -> String {
 
 /// Describes the address that a serving task still needs for its service's first published port or route. The leader
 /// assigns that address after the update has been committed, and only if the network has a free one.
-pub fn missing_address(task: &Task, store: &Store) -> Option<&'static str> {
+fn missing_address(task: &Task, store: &Store) -> Option<&'static str> {
     if !task.accepts_connections() {
         None
     } else if store.misses_ingress(task) {

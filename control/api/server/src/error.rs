@@ -7,8 +7,8 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use mesh_api::decode::DecodeError;
-use mesh_api::engine::ErrorResponse;
 use mesh_api::engine::filter::FilterError;
+use mesh_api::engine::{ErrorCode, ErrorResponse};
 use mesh_convert::ConvertError;
 use mesh_core::command::{Refusal, RefusalKind};
 use mesh_core::store::LookupError;
@@ -100,6 +100,9 @@ pub enum ApiError {
         status: StatusCode,
         message: String,
     },
+    /// An error on which clients can act.
+    #[error("{message}")]
+    Coded { status: StatusCode, code: ErrorCode, message: String },
     /// The node is not part of a cluster.
     #[error(
         "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect this \
@@ -141,7 +144,11 @@ impl From<RuntimeError> for ApiError {
             other if other.origin() == Origin::Spec => StatusCode::BAD_REQUEST,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self::Refused { status, message: error.to_string() }
+        let lacks_image = matches!(
+            error,
+            RuntimeError::NoSuchImage { .. } | RuntimeError::Image(ImageError::NoSuchImage { .. })
+        );
+        Self::new(status, lacks_image.then_some(ErrorCode::NoSuchImage), error.to_string())
     }
 }
 
@@ -180,6 +187,24 @@ fn image_status(error: &ImageError) -> StatusCode {
 }
 
 impl ApiError {
+    pub fn new(status: StatusCode, code: Option<ErrorCode>, message: String) -> Self {
+        match code {
+            Some(code) => Self::Coded { status, code, message },
+            None => Self::Refused { status, message },
+        }
+    }
+
+    pub fn code(&self) -> Option<ErrorCode> {
+        Some(match self {
+            Self::Coded { code, .. } => *code,
+            Self::NotFound { .. } => ErrorCode::NotFound,
+            Self::NoContainer { .. } | Self::ServiceForContainer { .. } => ErrorCode::NoSuchContainer,
+            Self::NoCluster => ErrorCode::NoCluster,
+            Self::NotManager => ErrorCode::NotManager,
+            _ => return None,
+        })
+    }
+
     /// Returns the error for a field with an invalid value.
     pub fn field(field: impl Into<String>, reason: impl Into<String>) -> Self {
         ConvertError::field(field, reason).into()
@@ -214,7 +239,7 @@ impl ApiError {
             | Self::ServiceForContainer { .. }
             | Self::NoEndpoint { .. } => StatusCode::NOT_FOUND,
             Self::NotImplemented { .. } | Self::NoEngine { .. } => StatusCode::NOT_IMPLEMENTED,
-            Self::Refused { status, .. } => *status,
+            Self::Refused { status, .. } | Self::Coded { status, .. } => *status,
             Self::NoCluster | Self::NotManager | Self::Busy { .. } | Self::Cluster { retry: true, .. } => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
@@ -230,7 +255,7 @@ impl IntoResponse for ApiError {
         if status.is_server_error() {
             tracing::debug!(%status, %message, "request failed");
         }
-        (status, Json(ErrorResponse { message })).into_response()
+        (status, Json(ErrorResponse { message, code: self.code() })).into_response()
     }
 }
 
@@ -243,13 +268,17 @@ impl From<ConvertError> for ApiError {
     }
 }
 
-/// Converts an API error to a gRPC status for a call between nodes. The status details carry the HTTP status, which
-/// gRPC codes cannot express.
+/// Converts an API error to a gRPC status for a call between nodes. The status details carry the HTTP status and the
+/// error code, which gRPC codes cannot express.
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Self {
         let status = error.status();
         let code = if status == StatusCode::NOT_FOUND { Code::NotFound } else { Code::Unknown };
-        Self::with_details(code, error.to_string(), status.as_u16().to_be_bytes().to_vec().into())
+        Self::with_details(
+            code,
+            error.to_string(),
+            serde_json::json!([status.as_u16(), error.code()]).to_string().into(),
+        )
     }
 }
 
@@ -262,9 +291,12 @@ impl From<Status> for ApiError {
                 "the other node runs an older meshd, which lacks this feature: upgrade it".to_owned();
             return Self::Refused { status: StatusCode::NOT_IMPLEMENTED, message };
         }
-        let code = error.details().try_into().map_or(0, u16::from_be_bytes);
-        let status = StatusCode::from_u16(code).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
-        Self::Refused { status, message: error.message().to_owned() }
+        let (status, code) = serde_json::from_slice(error.details()).unwrap_or_default();
+        Self::new(
+            StatusCode::from_u16(status).unwrap_or(StatusCode::SERVICE_UNAVAILABLE),
+            code,
+            error.message().to_owned(),
+        )
     }
 }
 
@@ -282,20 +314,49 @@ impl From<LockError> for ApiError {
             LockError::InvalidText { .. } | LockError::WrongKey => StatusCode::BAD_REQUEST,
             LockError::Corrupt { .. } => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self::Refused { status, message: error.to_string() }
+        let code = match error {
+            LockError::Locked => Some(ErrorCode::Locked),
+            LockError::WrongKey => Some(ErrorCode::WrongKey),
+            _ => None,
+        };
+        Self::new(status, code, error.to_string())
     }
 }
 
 impl From<Refusal> for ApiError {
     fn from(refusal: Refusal) -> Self {
-        Self::Refused { status: refusal_status(refusal.kind()), message: refusal.to_string() }
+        Self::new(refusal_status(refusal.kind()), refusal_code(&refusal), refusal.to_string())
     }
+}
+
+/// Returns the code of a rejected change, if clients can act on it.
+pub fn refusal_code(refusal: &Refusal) -> Option<ErrorCode> {
+    Some(match refusal {
+        Refusal::Lookup(LookupError::NotFound { .. }) | Refusal::ReferencesMissing { .. } => {
+            ErrorCode::NotFound
+        }
+        Refusal::Lookup(LookupError::Ambiguous { .. }) => ErrorCode::Ambiguous,
+        Refusal::OnlyLabels => ErrorCode::Immutable,
+        Refusal::Opens { .. } => ErrorCode::OpensAccess,
+        Refusal::NameTaken { .. } => ErrorCode::NameTaken,
+        Refusal::PortTaken { .. } => ErrorCode::PortTaken,
+        Refusal::ContentInUse { .. } => ErrorCode::ContentInUse,
+        Refusal::NetworkInUse { .. } => ErrorCode::NetworkInUse,
+        Refusal::AddressesExhausted { .. } => ErrorCode::AddressesExhausted,
+        Refusal::NodeNotDown { .. } => ErrorCode::NodeNotDown,
+        Refusal::NodeIsManager { .. } => ErrorCode::NodeIsManager,
+        Refusal::OutOfSequence => ErrorCode::OutOfSequence,
+        Refusal::LastManager => ErrorCode::LastManager,
+        Refusal::QuorumLoss => ErrorCode::QuorumLoss,
+        _ => return None,
+    })
 }
 
 /// Returns the HTTP status for a rejected change. The status follows Swarm where Swarm has an equivalent error.
 fn refusal_status(kind: RefusalKind) -> StatusCode {
     match kind {
         RefusalKind::NotFound => StatusCode::NOT_FOUND,
+        RefusalKind::PermissionDenied => StatusCode::FORBIDDEN,
         RefusalKind::AlreadyExists | RefusalKind::Exhausted => StatusCode::CONFLICT,
         RefusalKind::OutOfSequence => StatusCode::INTERNAL_SERVER_ERROR,
         RefusalKind::Ambiguous | RefusalKind::InvalidArgument | RefusalKind::FailedPrecondition => {

@@ -12,6 +12,7 @@ pub mod metrics;
 pub(crate) mod nodes;
 pub mod paths;
 pub(crate) mod policy;
+pub(crate) mod rollout;
 pub(crate) mod routes;
 pub(crate) mod status;
 pub mod traffic;

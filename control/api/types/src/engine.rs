@@ -45,6 +45,41 @@ pub struct Version {
 pub struct ErrorResponse {
     /// A human-readable, single-line message.
     pub message: String,
+    /// The kind of error, if a client can act on it. Docker does not have this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub code: Option<ErrorCode>,
+}
+
+/// The kinds of errors that the HTTP status does not distinguish.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ErrorCode {
+    NotFound,
+    NoSuchContainer,
+    NoSuchImage,
+    Ambiguous,
+    NameTaken,
+    OutOfSequence,
+    PortTaken,
+    ContentInUse,
+    Immutable,
+    NetworkInUse,
+    AddressesExhausted,
+    OpensAccess,
+    NodeNotDown,
+    NodeIsManager,
+    LastManager,
+    QuorumLoss,
+    NoLeader,
+    NoCluster,
+    NotManager,
+    AlreadyMember,
+    JoinTimeout,
+    RejoinTimeout,
+    Locked,
+    WrongKey,
+    /// A code of a newer daemon.
+    #[serde(other)]
+    Unknown,
 }
 
 /// The response to a request that creates an object, such as a service.

@@ -3,6 +3,7 @@
 //! `docs/reference/api.md` is generated from the doc comments of these types, so they describe the JSON form.
 
 mod path;
+mod rollout;
 mod stack;
 mod watch;
 
@@ -11,16 +12,13 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 pub use self::path::{PathRoute, PeerPath};
+pub use self::rollout::{ReplicaProgress, Rollout, RolloutReason, RolloutState};
 pub use self::stack::{
-    ImageLookup, PlannedContent, PlannedService, ServiceEffect, StackPlan, StackProblem, StackRequest,
-    StackRolledBack,
+    ImageLookup, PlannedContent, PlannedService, ServiceEffect, StackOptions, StackPlan, StackProblem,
+    StackRequest, StackRevision, StackStatus,
 };
 pub use self::watch::{Object, ObjectKind, WatchEvent};
 use crate::blank;
-
-/// Prefix of the status message of a paused canary update. Such an update pauses once it has updated the percentage of
-/// tasks that `mesh.update-canary` specifies.
-pub const CANARY_MESSAGE: &str = "canary: ";
 
 /// A VIP or a published port with its backends, as programmed in the queried node's dataplane.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

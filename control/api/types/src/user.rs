@@ -11,8 +11,10 @@ pub const TLS_PORT: u16 = 2376;
 pub struct User {
     /// The user's name.
     pub name: String,
-    /// `viewer` or `admin`.
+    /// `viewer`, `deployer` or `admin`.
     pub role: String,
+    /// The stack of a deployer.
+    pub stack: Option<String>,
     /// SHA-256 of the user's DER-encoded certificate, in hexadecimal.
     pub fingerprint: String,
     /// The time at which the user was added, in RFC 3339 format.
@@ -27,8 +29,10 @@ pub struct User {
 pub struct UserCreate {
     /// The user's name: 1 to 63 ASCII letters, digits, `-` or `_`. It must start and end with a letter or digit.
     pub name: String,
-    /// `viewer` or `admin`.
+    /// `viewer`, `deployer` or `admin`.
     pub role: String,
+    /// The stack of a deployer.
+    pub stack: Option<String>,
     /// A PEM certificate signing request for an ECDSA P-256 key. Only its public key is used.
     pub certificate_request: String,
     /// The certificate's validity period in nanoseconds, from one minute to ten years. Zero selects one year.

@@ -13,7 +13,7 @@ pub use self::options::*;
 pub use self::syntax::RouteEntry;
 pub(crate) use self::syntax::{port, subnets};
 use crate::declaration::{Declaration, Declared, FromLabels, LabelError, Problem, Scope, route_option};
-use crate::service::{STACK, UNSET};
+use crate::service::STACK;
 use crate::value::{Labels, ValueError};
 
 crate::labels!(RouteValues for Service including options: RouteOptions {
@@ -45,8 +45,7 @@ crate::labels!(RouteValues for Service including options: RouteOptions {
 
 /// Returns the key and the value of the label that sets `option` for `route`, which is `HOST[/PATH]`.
 pub fn option_for<'a>(labels: &'a Labels, option: &str, route: &str) -> Option<(&'a String, &'a String)> {
-    let get = |key: &str| labels.get_key_value(key).filter(|(_, text)| *text != UNSET);
-    get(&format!("{option}@{route}")).or_else(|| get(option))
+    labels.get_key_value(&format!("{option}@{route}")).or_else(|| labels.get_key_value(option))
 }
 
 /// Returns whether `key` is one of the [`ACCESS_OPTIONS`], for all routes or for one.
@@ -56,7 +55,7 @@ pub fn is_access_option(key: &str) -> bool {
 
 /// Returns whether the label names a secret for a route.
 pub fn names_route_secret(key: &str, value: &str) -> bool {
-    matches!(route_option(key), Some((BASIC_AUTH | CERTIFICATE, _))) && ![OFF, UNSET].contains(&value)
+    matches!(route_option(key), Some((BASIC_AUTH | CERTIFICATE, _))) && value != OFF
 }
 
 /// The routes of a service, with their options applied. One unusable label disables all of them.
@@ -98,7 +97,7 @@ impl FromLabels for Routes {
             options.apply(route);
         }
         let mut unknown = None;
-        for (key, _) in labels.iter().filter(|(_, text)| *text != UNSET) {
+        for key in labels.keys() {
             let Some((option, suffix)) = route_option(key) else { continue };
             if Self::declaration(option).is_none() {
                 unknown =

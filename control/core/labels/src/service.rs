@@ -125,6 +125,25 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
         if_invalid: false => "`swarm`",
     }
 
+    /// Lists the update settings that apply only while the tasks have no anonymous volumes. Otherwise, the order is
+    /// `stop-first` and a failed update pauses. The Compose dialect sets this label along with its defaults.
+    IF_STATELESS = "mesh.if-stateless" => if_stateless: Vec<UpdateSetting> {
+        since: 4,
+        parse: |value| value.list(|entry| entry.choice(&UPDATE_SETTINGS))
+            => "A comma-separated list of `order` and `failure-action`",
+        default: Vec::new() => "The settings always apply",
+        if_invalid: UPDATE_SETTINGS.map(|(_, setting)| setting).into() => "both",
+    }
+
+    /// Restarts a task after exit status 0 too, whatever its restart condition is. The Compose dialect sets this label
+    /// for a service that has a port or route, and no `restart`.
+    KEEP_RUNNING = "mesh.keep-running" => keep_running: bool {
+        since: 4,
+        parse: Value::switch => "`on`, `off`",
+        default: false => "`off`",
+        if_invalid: true => "`on`",
+    }
+
     /// Passes a task's anonymous volumes to the task that replaces it on the same node. A Compose file that does not
     /// declare version 3 sets this label.
     REUSE_ANONYMOUS_VOLUMES = "mesh.reuse-anonymous-volumes" => reuse_anonymous_volumes: bool {
@@ -218,7 +237,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     /// file sets this label.
     LOOPBACK_PORTS = "mesh.loopback-ports" => loopback_ports: Vec<Ports> {
         since: 4,
-        parse: port_list => "A comma-separated list of published ports, such as `8080/tcp,53/udp`",
+        parse: |value| value.list(port) => "A comma-separated list of published ports, such as `8080/tcp,53/udp`",
         default: Vec::new() => "Ports are published on every address",
         if_invalid: [false, true].map(|udp| Ports { first: 1, last: u16::MAX, udp }).into() => "all ports",
     }
@@ -253,11 +272,21 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
         if_invalid: Some(Rules::default()) => "`none`",
     }
 
+    /// Confirms an update that removes a restriction of access. It is never stored, and expires with the service's next
+    /// change. `--confirm-opening` sets this label.
+    CONFIRM_OPENING = "mesh.confirm-opening" => confirmed_version: Option<u64> {
+        since: 4,
+        parse: |value| value.parse_as("version", "the number from the refusal", |text| text.parse().ok()).map(Some)
+            => "The service's `Version.Index`, which the refusal shows",
+        default: None => "Such an update is refused",
+        if_invalid: None => "the default",
+    }
+
     /// Selects whether violations of the service's network policy are rejected or only reported. `--policy` sets this
     /// label.
     POLICY = "mesh.policy" => audit: bool {
         since: 4,
-        parse: is_audit => "`enforce`, `audit`",
+        parse: |value| value.choice(&[("audit", true), ("enforce", false)]) => "`enforce`, `audit`",
         default: false => "`enforce`",
         if_invalid: false => "`enforce`",
     }
@@ -269,17 +298,11 @@ pub const DEFAULT_HOLD: Duration = Duration::from_secs(30);
 /// Docker's label that holds the name of an object's stack.
 pub const STACK: &str = "com.docker.stack.namespace";
 
+/// Docker's label that holds a service's image as written in its Compose file.
+pub const STACK_IMAGE: &str = "com.docker.stack.image";
+
 /// The labels that make up a service's network policy.
 pub const POLICY_LABELS: [&str; 4] = [ALLOW, CLIENTS, EGRESS, POLICY];
-
-/// The labels that an update removes only if it sets them to [`UNSET`].
-pub const KEPT_LABELS: [&str; 5] = [ALLOW, CLIENTS, EGRESS, POLICY, LOOPBACK_PORTS];
-
-/// The value that removes one of the [`KEPT_LABELS`], which an update keeps if it merely omits them. The value is
-/// never stored. It is not a valid rule, and it is not empty, because an undefined Compose variable is.
-///
-/// In [`LOOPBACK_PORTS`], the value can also be an entry of the list. It then opens the ports that are not listed.
-pub const UNSET: &str = "(unset)";
 
 /// The rules of one network policy label. An empty list allows nothing.
 pub type Rules = Arc<Vec<Rule>>;
@@ -308,6 +331,16 @@ impl ServiceValues {
         self.loopback_ports.iter().any(|ports| ports.contains(published, udp))
     }
 }
+
+/// An entry of [`IF_STATELESS`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UpdateSetting {
+    Order,
+    FailureAction,
+}
+
+const UPDATE_SETTINGS: [(&str, UpdateSetting); 2] =
+    [("order", UpdateSetting::Order), ("failure-action", UpdateSetting::FailureAction)];
 
 /// A load-balancing algorithm, which selects the task for a new flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
@@ -401,11 +434,6 @@ fn percentage(value: Value) -> Result<u8, ValueError> {
     })
 }
 
-fn port_list(value: Value) -> Result<Vec<Ports>, ValueError> {
-    let entries = value.list(|entry| if entry.text == UNSET { Ok(None) } else { port(entry).map(Some) })?;
-    Ok(entries.into_iter().flatten().collect())
-}
-
 fn port(value: Value) -> Result<Ports, ValueError> {
     value.parse_as("port", "a number and a protocol, such as 8080/tcp", |text| {
         let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
@@ -419,13 +447,6 @@ fn port(value: Value) -> Result<Ports, ValueError> {
 }
 
 fn rules(value: Value, label: Label) -> Result<Option<Rules>, ValueError> {
-    if value.text == UNSET {
-        return Ok(None);
-    }
     let stack = value.labels.get(STACK).map_or("", String::as_str);
     Ok(Some(mesh_policy::parse(label, value.text, stack)?.into()))
-}
-
-fn is_audit(value: Value) -> Result<bool, ValueError> {
-    if value.text == UNSET { Ok(false) } else { value.choice(&[("audit", true), ("enforce", false)]) }
 }

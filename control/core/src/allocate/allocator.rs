@@ -70,6 +70,7 @@ impl Allocator {
             | Change::Service(_)
             | Change::Secret(_)
             | Change::Config(_)
+            | Change::Revision(_)
             | Change::Certificate(_)
             | Change::VolumeSet(_)
             | Change::Volume(_) => {}

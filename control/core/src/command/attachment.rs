@@ -174,8 +174,7 @@ pub fn attach_container(
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         registry_login: SecretString::default(),
-        legacy_networks: false,
-        network_options: [].into(),
+        spelling: crate::spec::Spelling::default(),
     };
     create_service(store, spec, now, entropy)
 }

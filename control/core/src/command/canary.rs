@@ -1,10 +1,12 @@
-//! The command with which the leader records the progress of a canary analysis and acts on its result.
+//! Commands that record the progress of a canary analysis, and promote a canary.
 
 use std::time::Duration;
 
+use super::find;
 use crate::canary_analysis::Analysis;
 use crate::id::ServiceId;
 use crate::orchestrate::canary;
+use crate::refusal::Refusal;
 use crate::store::{Store, Transaction, Write};
 use crate::time::Timestamp;
 
@@ -32,4 +34,16 @@ pub fn record_canary_analysis(
             writes: vec![Write::update(canary::with_analysis(store, service, analysis, now).into())],
         }
     })
+}
+
+/// Builds the transaction that gives all replicas the canary's version. The next update is a canary again.
+///
+/// Fails unless the service has a canary whose update is not paused by a failure.
+pub fn promote_canary(store: &Store, id: ServiceId, now: Timestamp) -> Result<Transaction, Refusal> {
+    let service = find::service(store, id)?;
+    let promoted = canary::promoted(store, service).ok_or_else(|| {
+        let name = &service.spec.name;
+        Refusal::invalid("service", format!("{name} has no running canary; see `meshctl service ps {name}`"))
+    })?;
+    Ok(Transaction { at: now, writes: vec![Write::update(promoted.into())] })
 }

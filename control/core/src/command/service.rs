@@ -14,7 +14,7 @@ use crate::refusal::Refusal;
 use crate::spec::ServiceSpec;
 use crate::store::{Expect, Key, ObjectKind, Store, Transaction, Write};
 use crate::time::Timestamp;
-use crate::{allocate, label, policy};
+use crate::{access, allocate, label, policy};
 
 /// Builds the transaction that creates a service and allocates its VIPs and published ports. An image without a tag
 /// gets `:latest`.
@@ -28,7 +28,7 @@ pub fn create_service(
     entropy: &mut dyn Entropy,
 ) -> Result<(ServiceId, Transaction), Refusal> {
     find::cluster(store)?;
-    policy::remove_unset(&mut spec);
+    take_confirmation(&mut spec);
     validate::service(&mut spec, None, store.cluster_version())?;
     check_labels(store, &spec)?;
     if store.service_by_name(spec.name.as_str()).is_some() {
@@ -60,7 +60,7 @@ pub fn create_service(
     Ok((id, Transaction { at: now, writes }))
 }
 
-/// Builds the transaction that replaces a service's spec. Network policy labels that `spec` omits are kept.
+/// Builds the transaction that replaces a service's spec.
 ///
 /// The leader then replaces outdated tasks in a rolling update. If a rolling update is already running, the new spec
 /// supersedes it only if the spec changes the tasks. If a rolling update is paused, the new spec supersedes it unless
@@ -74,6 +74,7 @@ pub fn create_service(
 /// - The spec changes the service's name or its mode, such as from replicated to global.
 /// - A referenced object, an address or a port is unavailable.
 /// - The spec conflicts with the scope of a volume.
+/// - The spec removes a restriction, and lacks a current [`label::CONFIRM_OPENING`].
 pub fn update_service(
     store: &Store,
     id: ServiceId,
@@ -85,18 +86,53 @@ pub fn update_service(
     if !old.meta.is_current(version) {
         return Err(Refusal::OutOfSequence);
     }
-    let opens_ports = policy::loopback::is_unset(&spec.labels);
-    policy::keep_in_update(old, &mut spec)?;
-    validate::service(&mut spec, Some(&old.spec), store.cluster_version())?;
-    check_labels(store, &spec)?;
+    let is_confirmed = take_confirmation(&mut spec).is_some_and(|version| old.meta.is_current(version));
+    let transaction = replace_spec(store, old, spec.clone(), now)?;
+    if !is_confirmed {
+        refuse_openings(store, &[&old.spec], &[&spec], Some(old.meta.version))?;
+    }
+    Ok(transaction)
+}
+
+/// Removes [`label::CONFIRM_OPENING`] from `spec`, and returns its value.
+pub(super) fn take_confirmation(spec: &mut ServiceSpec) -> Option<u64> {
+    let version = spec.labels.parsed().confirmed_version?;
+    spec.labels.edit(|labels| drop(labels.remove(label::CONFIRM_OPENING)));
+    Some(version)
+}
+
+pub(super) fn refuse_openings(
+    store: &Store,
+    old: &[&ServiceSpec],
+    new: &[&ServiceSpec],
+    version: Option<u64>,
+) -> Result<(), Refusal> {
+    let openings: Vec<_> =
+        access::openings(old, new, policy::default_mode(store)).iter().map(ToString::to_string).collect();
+    if openings.is_empty() { Ok(()) } else { Err(Refusal::Opens { openings, version }) }
+}
+
+/// Checks that `spec` is valid, and can replace the spec of `old`.
+pub(super) fn check_replacement(store: &Store, old: &Service, spec: &mut ServiceSpec) -> Result<(), Refusal> {
+    validate::service(spec, Some(&old.spec), store.cluster_version())?;
+    check_labels(store, spec)?;
     if spec.name != old.spec.name {
         return Err(Refusal::invalid("name", "renaming services is not supported"));
     }
     if std::mem::discriminant(&spec.mode) != std::mem::discriminant(&old.spec.mode) {
         return Err(Refusal::invalid("mode", "service mode change is not allowed"));
     }
-    let mut service = spec_change::updated(store, old, spec, now)?;
-    service.release.dropped_private_ports.retain(|_| !opens_ports);
+    Ok(())
+}
+
+pub(super) fn replace_spec(
+    store: &Store,
+    old: &Service,
+    mut spec: ServiceSpec,
+    now: Timestamp,
+) -> Result<Transaction, Refusal> {
+    check_replacement(store, old, &mut spec)?;
+    let service = spec_change::updated(store, old, spec, now)?;
     let mut writes = volume_scope::declare(store, &service)?;
     writes.extend(store.with_new_attempts(&service).into_iter().map(|task| Write::update(task.into())));
     writes.insert(0, Write::update(service.into()));
@@ -118,9 +154,13 @@ pub fn rollback_service(
     if !old.meta.is_current(version) {
         return Err(Refusal::OutOfSequence);
     }
+    restore_previous(store, old, now)
+}
+
+pub(super) fn restore_previous(store: &Store, old: &Service, now: Timestamp) -> Result<Transaction, Refusal> {
     let service = Service {
         previous_spec: Some(Box::new(old.spec.clone())),
-        ..spec_change::rolled_back(store, old, "manually requested rollback", now)?
+        ..spec_change::rolled_back(store, old, None, now)?
     };
     let mut writes = volume_scope::declare(store, &service)?;
     writes.insert(0, Write::update(service.into()));
@@ -146,10 +186,13 @@ pub fn run_job(store: &Store, id: ServiceId, now: Timestamp) -> Result<(JobStatu
 }
 
 /// Builds the transaction that removes a service. The leader then stops and deletes its tasks. Fails if the service
-/// does not exist.
+/// does not exist. A stack's revisions end with its last service.
 pub fn remove_service(store: &Store, id: ServiceId, now: Timestamp) -> Result<Transaction, Refusal> {
-    find::service(store, id)?;
-    Ok(Transaction { at: now, writes: vec![Write::Delete { key: Key::Service(id), expect: Expect::Any }] })
+    let stack = find::service(store, id)?.spec.stack().filter(|it| store.stack_services(it).nth(1).is_none());
+    let revisions = stack.into_iter().flat_map(|it| store.revisions(it)).map(|it| Key::Revision(it.key()));
+    let writes =
+        [Key::Service(id)].into_iter().chain(revisions).map(|key| Write::Delete { key, expect: Expect::Any });
+    Ok(Transaction { at: now, writes: writes.collect() })
 }
 
 /// Checks the labels for network policy, loopback ports and dependencies against the rest of the spec and the other

@@ -1,168 +1,165 @@
-//! Commands that record the deployments of a stack, and undo the last one.
+//! Deploys or rolls back a whole stack in one transaction, which also stores a [`Revision`].
+//!
+//! A [`Deployment`] runs the commands for single objects on a copy of the store, and collects their writes. The checks
+//! that concern several objects then compare that copy with the original.
 
-use std::sync::Arc;
+mod content;
+pub mod deployer;
+mod history;
+mod rollback;
+mod services;
 
-use super::volume_scope;
-use crate::id::ServiceId;
-use crate::object::{Release, Service, TaskState, UpdateState};
-use crate::orchestrate::spec_change::{is_unreleased, rolled_back};
-use crate::policy::rollback_warnings;
+use std::collections::BTreeSet;
+
+pub use self::content::ContentVersion;
+pub use self::history::REVISIONS_MAX;
+pub use self::services::Effect;
+use super::service::{refuse_openings, take_confirmation};
+use crate::id::{ConfigKind, Entropy, SecretKind};
+use crate::label::STACK;
+use crate::name::Name;
+use crate::object::{Member, Revision};
 use crate::refusal::Refusal;
-use crate::spec::{ServiceMode, ServiceSpec, TaskSpec};
-use crate::store::{Change, Delta, Object, Store, Transaction, Write};
+use crate::store::{Expect, Key, ObjectKind, Store, Transaction, Write};
 use crate::time::Timestamp;
 
-impl Store {
-    /// Returns the task specs whose images, secrets and other resources must be kept: those of the services and the
-    /// unfinished tasks, and those that the rollback of a service or stack can restore.
-    pub fn needed_task_specs(&self) -> impl Iterator<Item = &TaskSpec> {
-        let tasks = self.tasks().filter(|task| !task.status.state.is_final()).map(|task| &*task.spec);
-        self.services().flat_map(|service| service.task_specs()).chain(tasks)
+/// The settings of a deployment or rollback.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    pub stack: String,
+    pub user: String,
+    /// Whether the user may make only the changes that [`deployer`] allows.
+    pub is_deployer: bool,
+    /// Whether to remove the stack's services that the revision does not have.
+    pub prune: bool,
+    /// Whether the change may remove restrictions of access.
+    pub confirms_opening: bool,
+}
+
+/// The reason why a stack is refused.
+#[derive(Debug, thiserror::Error)]
+#[error("{refusal}")]
+pub struct Problem {
+    /// The service that is at fault, if it is a single one.
+    pub service: Option<Name>,
+    pub refusal: Box<Refusal>,
+}
+
+impl From<Refusal> for Problem {
+    fn from(refusal: Refusal) -> Self {
+        Self { service: None, refusal: Box::new(refusal) }
     }
 }
 
-impl Service {
-    /// Returns the current task spec, and the task specs that the rollback of the service or its stack can restore.
-    pub fn task_specs(&self) -> impl Iterator<Item = &TaskSpec> {
-        self.specs().map(|spec| &spec.task)
-    }
-
-    /// Returns the current spec, and the specs that the rollback of the service or its stack can restore.
-    pub fn specs(&self) -> impl Iterator<Item = &ServiceSpec> {
-        [Some(&self.spec), self.previous_spec.as_deref(), self.release.before.as_deref()]
-            .into_iter()
-            .flatten()
-    }
+fn of_service(name: &Name) -> impl Fn(Refusal) -> Problem + use<'_> {
+    |refusal| Problem { service: Some(name.clone()), ..refusal.into() }
 }
 
-/// Returns whether the update or rollback of `service` is paused, is a canary or has no healthy task. A deployment
-/// takes such an update over even if the spec stays the same.
-pub fn has_unfinished_update(store: &Store, service: &Service) -> bool {
-    is_unreleased(store, service)
-        || service.update.as_ref().is_some_and(|it| it.state == UpdateState::RollbackPaused)
-}
-
-/// Makes the creation or update of a service in `transaction` part of the stack deployment that began at the log index
-/// `deployment`. A service that the deployment leaves as it is keeps its earlier record.
-pub fn record_deployment(store: &Store, transaction: &mut Transaction, deployment: u64) {
-    let Some(Write::Put { object: Object::Service(service), .. }) = transaction.writes.first_mut() else {
-        return;
-    };
-    let before = match store.service(service.id) {
-        Some(old) if is_unreleased(store, old) && old.release.edited_at == 0 => old.release.before.clone(),
-        Some(old) if is_unreleased(store, old) => old.previous_spec.clone(),
-        Some(old) if old.spec == service.spec => return,
-        old => old.map(|old| Box::new(old.spec.clone())),
-    };
-    let began = deployment.min(store.index());
-    let retries = store.service(service.id).and_then(|old| failed_deployment(store, old));
-    let release = &mut Arc::make_mut(service).release;
-    let awaits_since = release.awaits_since.map(|_| began);
-    *release = Release {
-        deployment: began,
-        before,
-        edited_at: 0,
-        amended_at: None,
-        awaits_since,
-        retries,
-        ..std::mem::take(release)
-    };
-}
-
-/// Returns the deployment that has failed to release `service`, skipping deployments that were only further attempts.
-fn failed_deployment(store: &Store, service: &Service) -> Option<u64> {
-    let Release { deployment, retries, rolled_back_at, ref before, .. } = service.release;
-    let has_failed = is_unreleased(store, service) || (rolled_back_at > deployment && before.is_some());
-    let mut members = store.services().filter(|it| it.release.deployment == deployment);
-    has_failed
-        .then(|| retries.filter(|_| members.all(|it| it.release.retries.is_some())).unwrap_or(deployment))
-}
-
-/// Returns whether the last task of `service` that had `spec` exited successfully by itself.
-fn has_finished(store: &Store, service: ServiceId, spec: &TaskSpec) -> bool {
-    let tasks = store.service_tasks(service).filter(|task| task.spec.is_equivalent(spec));
-    tasks.max_by_key(|task| task.age()).is_some_and(|task| task.status.state == TaskState::Complete)
-}
-
-/// The outcome of [`rollback_stack`].
+/// The result of a deployment, which takes effect when `transaction` is committed.
 #[derive(Debug, Default)]
-pub struct StackRollback {
-    pub restored: Vec<ServiceId>,
-    /// The reasons why other services of the deployment stay as they are, and the network policy that is kept.
-    pub notes: Vec<String>,
+pub struct Plan {
+    /// Has no writes if nothing changes.
+    pub transaction: Transaction,
+    /// The store after the transaction.
+    pub store: Store,
+    /// The number of the stack's current revision after the transaction.
+    pub revision: u32,
+    /// The revision that a rollback has restored.
+    pub restores: Option<u32>,
+    pub services: Vec<(Name, Effect)>,
+    /// The pruned services, and the secrets and configs that no revision needs any more.
+    pub removed: Vec<(ObjectKind, String)>,
+    pub warnings: Vec<String>,
 }
 
-/// Builds the transaction that gives `services`, the services of one stack, the specs that they had before the stack's
-/// last deployment. Skips finished services and jobs without a schedule, because restoring their specs would run them.
-///
-/// Fails if that deployment is unknown or already undone, if a service has been edited since, or if an earlier spec
-/// needs an object that no longer exists.
-pub fn rollback_stack(
-    store: &Store,
-    services: &[&Arc<Service>],
+/// A change of a stack that is being built.
+pub struct Deployment<'a> {
+    before: &'a Store,
+    options: &'a Options,
+    entropy: &'a mut dyn Entropy,
     now: Timestamp,
-) -> Result<(StackRollback, Transaction), Refusal> {
-    let refuse = |reason: &str| Refusal::invalid("stack", reason);
-    let latest = |before| services.iter().map(|it| it.release.deployment).filter(|it| *it < before).max();
-    let last = latest(u64::MAX).unwrap_or(0);
-    // A deployment that only tried the failed services again is undone together with the first attempt.
-    let attempts = services.iter().filter(|it| it.release.deployment == last).map(|it| it.release.retries);
-    let retried = attempts.map(|it| it.unwrap_or(last)).max();
-    let first = retried.filter(|_| retried == latest(last)).unwrap_or(last);
-    let deployed = || services.iter().filter(|it| it.release.deployment >= first);
-    if deployed().all(|it| it.release.before.is_none()) {
-        return Err(refuse(
-            "no previous deployment is recorded; the last deployment may already be undone. To return to an \
-             earlier version, deploy its files",
-        ));
+    plan: Plan,
+    written: BTreeSet<Key>,
+    /// The secrets and configs that the files define.
+    declared: BTreeSet<Key>,
+}
+
+impl<'a> Deployment<'a> {
+    pub fn new(store: &'a Store, options: &'a Options, now: Timestamp, entropy: &'a mut dyn Entropy) -> Self {
+        let transaction = Transaction { at: now, writes: Vec::new() };
+        let plan = Plan { store: store.clone(), transaction, ..Plan::default() };
+        Self {
+            before: store,
+            options,
+            entropy,
+            now,
+            plan,
+            written: BTreeSet::new(),
+            declared: BTreeSet::new(),
+        }
     }
-    if let Some(edited) = services.iter().find(|it| it.release.edited_at > first && !it.runs_on_update()) {
-        let name = &edited.spec.name;
-        return Err(refuse(&format!(
-            "service {name} was changed after the last `meshctl stack deploy`; deploy the previous files, or use \
-             `meshctl service rollback`"
-        )));
+
+    /// Returns the store with the changes so far.
+    pub fn store(&self) -> &Store {
+        &self.plan.store
     }
-    let (mut outcome, mut writes, mut next) = (StackRollback::default(), Vec::new(), store.clone());
-    for old in deployed() {
-        let (name, mut service) = (&old.spec.name, Service::clone(old));
-        match service.release.before.take() {
-            None => outcome.notes.push(format!("{name} stays, although the deployment added it")),
-            Some(_) if old.runs_on_update() => {
-                outcome.notes.push(format!("{name} is a job, which is neither undone nor run again"));
-            }
-            Some(before) if store.finished_replicas(old) > 0 && has_finished(store, old.id, &before.task) => {
-                outcome.notes.push(format!("{name} has finished, and is neither undone nor run again"));
-            }
-            Some(before) if *before == old.spec => outcome.restored.push(old.id),
-            previous_spec => {
-                service.previous_spec = previous_spec;
-                outcome
-                    .notes
-                    .extend(rollback_warnings(&service).iter().map(|warning| format!("{name}: {warning}")));
-                service = rolled_back(&next, &service, "stack rollback requested", now)?;
-                service.previous_spec = Some(Box::new(old.spec.clone()));
-                if let ServiceMode::Replicated { replicas } = service.spec.mode
-                    && service.spec.mode != old.spec.mode
-                {
-                    outcome.notes.push(format!("{name} is scaled back to {replicas}"));
-                }
-                if old.release.amended_at.is_some() {
-                    outcome
-                        .notes
-                        .push(format!("{name} also loses the changes that were made after the deployment"));
-                }
-                for write in volume_scope::declare(&next, &service)? {
-                    writes.extend((!writes.contains(&write)).then_some(write));
-                }
-                outcome.restored.push(old.id);
+
+    /// Adds the writes of a command that has run on [`Self::store`].
+    pub fn add(&mut self, Transaction { at, mut writes }: Transaction) -> Result<(), Refusal> {
+        for write in &mut writes {
+            // The first write of an object has already checked its version.
+            if write.key().is_some_and(|key| !self.written.insert(key))
+                && let Write::Put { expect, .. } | Write::Delete { expect, .. } = write
+            {
+                *expect = Expect::Any;
             }
         }
-        next.apply_change(Change::Service(Delta {
-            old: Some(Arc::clone(old)),
-            new: Some(Arc::new(service.clone())),
-        }));
-        writes.push(Write::update(service.into()));
+        let step = Transaction { at, writes };
+        let applied = self.plan.store.apply(self.before.index(), &step);
+        applied.map_err(|conflict| Refusal::invalid("stack", conflict.to_string()))?;
+        self.plan.transaction.writes.extend(step.writes);
+        Ok(())
     }
-    Ok((outcome, Transaction { at: now, writes }))
+
+    fn write(&mut self, write: Write) -> Result<(), Refusal> {
+        self.add(Transaction { at: self.now, writes: vec![write] })
+    }
+
+    /// Gives the stack the services `members`, each listed after its dependencies. `commit` is their git commit.
+    ///
+    /// Fails if a service is invalid or belongs to another stack, or would write to the data of a service that the files
+    /// no longer have. Also fails if the change needs a confirmation or a role that the [`Options`] lack.
+    pub fn deploy(self, mut members: Vec<Member>, commit: String) -> Result<Plan, Problem> {
+        for Member { spec, .. } in &mut members {
+            spec.labels.insert(STACK.to_owned(), self.options.stack.clone());
+            take_confirmation(spec);
+        }
+        self.finish(Revision { commit, members, ..Revision::default() })
+    }
+
+    fn finish(mut self, mut revision: Revision) -> Result<Plan, Problem> {
+        let Options { stack, .. } = self.options;
+        self.check_names(&revision)?;
+        self.leave_or_prune(&revision)?;
+        for (at, member) in revision.members.iter().enumerate() {
+            let name = &member.spec.name;
+            self.release_claims(&member.spec, &revision.members[at + 1..]).map_err(of_service(name))?;
+            let effect = self.put_service(member, revision.restores.is_some()).map_err(of_service(name))?;
+            self.plan.services.push((name.clone(), effect));
+        }
+        if self.options.is_deployer {
+            deployer::check(self.before, stack, &self.plan.transaction)?;
+        }
+        if !self.options.confirms_opening {
+            let [old, new] = [self.before, self.store()]
+                .map(|store| store.stack_services(stack).map(|it| &it.spec).collect::<Vec<_>>());
+            refuse_openings(self.before, &old, &new, None)?;
+        }
+        revision.members.iter_mut().for_each(|member| member.spec.task.force_update = 0);
+        self.plan.restores = revision.restores;
+        let forgotten = self.record(revision)?;
+        self.remove_obsolete::<SecretKind>(&forgotten)?;
+        self.remove_obsolete::<ConfigKind>(&forgotten)?;
+        Ok(self.plan)
+    }
 }

@@ -21,8 +21,9 @@ pub fn add_user(store: &Store, mut users: Users, name: Name, user: User) -> Resu
         let reason = format!("the cluster already has {USERS_MAX} users; remove one first");
         return Err(Refusal::invalid("user", reason));
     }
+    let now = user.created_at;
     users.by_name.insert(name, user);
-    replace_users(store, Some(users), user.created_at)
+    replace_users(store, Some(users), now)
 }
 
 /// Builds the transaction that removes a user, which revokes the user's certificate. Removing the last user also

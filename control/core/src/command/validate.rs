@@ -33,6 +33,8 @@ pub const LIST_ENTRIES_MAX: usize = 4096;
 pub const LIST_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of replicas per service.
 pub const REPLICAS_MAX: u32 = 100_000;
+/// Maximum size of a [`Spelling`](crate::spec::Spelling), in bytes.
+const SPELLING_MAX: usize = 512 << 10;
 /// Maximum number of placement constraints. The same limit applies to placement preferences and platforms.
 pub const CONSTRAINTS_MAX: usize = 64;
 /// Maximum number of generic resource kinds that a service can reserve.
@@ -120,7 +122,7 @@ pub(super) fn service(
     *image = image::normalize(image).map_err(|error| Refusal::invalid("image", error.to_string()))?;
     labels(&spec.labels, "labels")?;
     service_labels(spec, cluster)?;
-    spec.network_options.values().try_for_each(|options| labels(options, "network driver options"))?;
+    require(spec.spelling.0.len() <= SPELLING_MAX, "spec", "the fields without effect are too large")?;
     mode(spec.mode)?;
     cron::check(spec)?;
     crate::routes::check_options(spec, stored)?;

@@ -53,4 +53,7 @@ pub struct EndedRun {
     /// A task of the run that did not complete.
     #[n(3)]
     pub task: Option<TaskId>,
+    /// The kind of `error`.
+    #[n(4)]
+    pub cause: Option<super::TaskCause>,
 }

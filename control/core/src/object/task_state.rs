@@ -73,16 +73,36 @@ pub struct TaskStatus {
     /// The status of the task's container, or `None` until the container has been prepared.
     #[n(4)]
     pub container: Option<ContainerStatus>,
+    /// The kind of `err`. `None` for other errors, such as those of a runtime, which can quote confidential settings.
+    #[n(5)]
+    pub cause: Option<TaskCause>,
+}
+
+/// The kind of a task's error message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum TaskCause {
+    /// The task waits for its image. This is reported as an error because Docker's CLI shows no other text of a status.
+    #[n(0)]
+    Downloading,
+    /// The managers cannot place the task, or have given up on it.
+    #[n(1)]
+    Orchestration,
+    #[n(2)]
+    Exited,
+    /// The task has failed its health check, whose output the message quotes.
+    #[n(3)]
+    Unhealthy,
+    /// The task has not stopped within its grace period.
+    #[n(4)]
+    Killed,
 }
 
 impl TaskStatus {
-    /// The value of `err` while the task waits for its image. Docker's CLI shows no other text of a status.
-    pub const DOWNLOADING: &str = "downloading the image to this node";
-
     /// Returns whether `err` describes a problem, as opposed to progress.
     pub fn has_error(&self) -> bool {
         let awaits_port = self.state == TaskState::Starting && matches!(self.startup(), Startup::Awaiting(_));
-        !self.err.is_empty() && self.err != Self::DOWNLOADING && !awaits_port
+        !self.err.is_empty() && self.cause != Some(TaskCause::Downloading) && !awaits_port
     }
 
     pub fn startup(&self) -> Startup {

@@ -1,5 +1,5 @@
 //! Canary updates. The update stops ("holds") once it has replaced the percentage of tasks given by the
-//! [`label::UPDATE_CANARY`] label. It continues when the user raises the percentage or removes the label.
+//! [`label::UPDATE_CANARY`] label. It continues when the user promotes it, raises the percentage or removes the label.
 //!
 //! A held update is still in progress, so task failures pause it or roll it back as usual.
 //!
@@ -11,15 +11,9 @@ use super::update_status::{IN_PROGRESS, state};
 use crate::balancing::Canary;
 use crate::canary_analysis::{Analysis, Verdict};
 use crate::label;
-use crate::object::{Service, UpdateState, UpdateStatus};
+use crate::object::{CanaryStage, Service, UpdateFailure, UpdateState, UpdateStatus};
 use crate::store::Store;
 use crate::time::Timestamp;
-
-/// Prefix of the status message of an update that has stopped at its canary percentage.
-///
-/// Do not change the prefix, because `UpdateStatus::is_held` looks for it in persisted state. `meshctl` also looks for
-/// it, using the copy in `mesh_api::mesh::CANARY_MESSAGE`.
-const HELD_MESSAGE_PREFIX: &str = "canary: ";
 
 impl Service {
     /// Returns the spec version that is being tried as a canary, and the percentage of new connections that it should
@@ -28,6 +22,7 @@ impl Service {
     pub fn canary(&self) -> Option<Canary> {
         let is_between = matches!(state(self), Some(UpdateState::Updating | UpdateState::Paused))
             && self.previous_spec.is_some()
+            && self.update.as_ref().is_some_and(|it| it.canary != Some(CanaryStage::Promoted))
             && self.analysis().is_none_or(|analysis| analysis.verdict != Verdict::Passed);
         let percent = self.spec.labels.parsed().canary_percent.filter(|_| is_between)?;
         Some(Canary { spec_version: self.spec_version, percent })
@@ -66,9 +61,15 @@ impl Service {
 }
 
 impl UpdateStatus {
+    fn resume(&mut self) {
+        IN_PROGRESS.clone_into(&mut self.message);
+        self.canary = None;
+    }
+
     /// Returns whether the update has reached its canary percentage and is waiting for the user to continue it.
     pub fn is_held(&self) -> bool {
-        self.state == UpdateState::Updating && self.message.starts_with(HELD_MESSAGE_PREFIX)
+        self.state == UpdateState::Updating
+            && matches!(self.canary, Some(CanaryStage::Held | CanaryStage::Undecided))
     }
 }
 
@@ -105,16 +106,29 @@ pub(super) fn with_held_message(
         "the service has too few replicas for a canary (scale the service up to try the new version)"
             .to_owned()
     };
-    let analysis = if service.has_automatic_canary() { "analysis held: " } else { "" };
-    let message = format!(
-        "{HELD_MESSAGE_PREFIX}{analysis}{detail}; to continue the update, remove the label {} with \
-         `meshctl service update --update-canary off {}`",
-        label::UPDATE_CANARY,
-        service.spec.name
-    );
+    let stage = if service.has_automatic_canary() { CanaryStage::Undecided } else { CanaryStage::Held };
+    let analysis = if stage == CanaryStage::Undecided { "analysis held: " } else { "" };
+    let name = &service.spec.name;
+    let message =
+        format!("canary: {analysis}{detail}; to continue the update, run `meshctl service promote {name}`");
+    let update = service.update.clone().filter(|it| it.state == UpdateState::Updating)?;
+    let held =
+        Service { update: Some(UpdateStatus { message, canary: Some(stage), ..update }), ..service.clone() };
+    (held.update != service.update).then_some(held)
+}
+
+/// Returns the service with an update that continues past its canary, or `None` if no canary is in progress.
+pub(crate) fn promoted(store: &Store, service: &Service) -> Option<Service> {
     let update =
-        service.update.clone().filter(|it| it.state == UpdateState::Updating && it.message != message)?;
-    Some(Service { update: Some(UpdateStatus { message, ..update }), ..service.clone() })
+        service.canary().and(service.update.clone()).filter(|it| it.state == UpdateState::Updating)?;
+    let update = UpdateStatus {
+        message: IN_PROGRESS.to_owned(),
+        canary: Some(CanaryStage::Promoted),
+        analysis: None,
+        index: store.index() + 1,
+        ..update
+    };
+    Some(Service { update: Some(update), ..service.clone() })
 }
 
 /// Returns a copy of the service with `analysis` stored and the update status set according to the verdict. The verdict
@@ -123,23 +137,19 @@ pub(crate) fn with_analysis(store: &Store, service: &Service, analysis: Analysis
     let Some(mut update) = service.update.clone() else { return service.clone() };
     let mut service = service.clone();
     match analysis.verdict {
-        Verdict::Running | Verdict::Passed => IN_PROGRESS.clone_into(&mut update.message),
+        Verdict::Running | Verdict::Passed => update.resume(),
         Verdict::TooLittleTraffic | Verdict::Inconclusive => {
+            update.canary = Some(CanaryStage::Undecided);
             update.message = format!(
-                "{HELD_MESSAGE_PREFIX}analysis {analysis}. {}, finish the update with \
-                 `meshctl service update --update-canary off {}`, or roll it back",
+                "canary: analysis {analysis}. {}, finish the update with \
+                 `meshctl service promote {}`, or roll it back",
                 analysis.advice(),
                 service.spec.name
             );
         }
         Verdict::Failed => {
-            let reason = format!("because {}", analysis.evidence);
-            match rolled_back(
-                store,
-                &keeping_canary_labels(&service),
-                &format!("update rolled back {reason}"),
-                now,
-            ) {
+            let reason = UpdateFailure::Canary(analysis.evidence.to_string());
+            match rolled_back(store, &keeping_canary_labels(&service), Some(reason.clone()), now) {
                 Ok(restored) => {
                     update = restored.update.clone().unwrap_or(update);
                     service = restored;
@@ -147,6 +157,8 @@ pub(crate) fn with_analysis(store: &Store, service: &Service, analysis: Analysis
                 Err(refusal) => {
                     update.state = UpdateState::Paused;
                     update.message = format!("update paused {reason}; no rollback: {refusal}");
+                    update.failure = Some(reason);
+                    update.index = store.index() + 1;
                 }
             }
         }
@@ -200,7 +212,7 @@ pub(super) fn without_held_message(mut service: Service) -> Service {
     let is_automatic = service.has_automatic_canary();
     if let Some(update) = &mut service.update {
         if update.is_held() {
-            IN_PROGRESS.clone_into(&mut update.message);
+            update.resume();
         }
         update.analysis.take_if(|analysis| !is_automatic && !analysis.verdict.is_final());
     }

@@ -10,7 +10,7 @@ use super::outdated::is_outdated;
 use super::slot::Slot;
 use super::slot_operations::{empty, retire};
 use super::task_facts::is_active_on_live_node;
-use super::timetable::{START_DEADLINE, TASK_FAILED, is_suspended, unfinished};
+use super::timetable::{RunError, START_DEADLINE, is_suspended, unfinished};
 use super::work_queue::WorkQueue;
 use crate::draft::Draft;
 use crate::label::Overlap;
@@ -92,8 +92,7 @@ fn advance(draft: &Draft<'_>, service: &mut Service, informed_at: Timestamp) -> 
         }
         deadline = labels.run_timeout.map(|timeout| *started_at + timeout);
         let is_overdue = is_informed && deadline.is_some_and(|at| at <= now);
-        if let Some(result) =
-            result(draft, service).or_else(|| is_overdue.then(|| Err("the run timed out".to_owned())))
+        if let Some(result) = result(draft, service).or_else(|| is_overdue.then_some(Err(RunError::TimedOut)))
         {
             service.finish_run(store, result, now);
         }
@@ -111,7 +110,7 @@ fn advance(draft: &Draft<'_>, service: &mut Service, informed_at: Timestamp) -> 
             end_lost_run(store, service, now);
         }
         if is_informed && labels.overlap == Overlap::Replace {
-            service.finish_run(store, Err("replaced by the next run".to_owned()), now);
+            service.finish_run(store, Err(RunError::Replaced), now);
         }
         let (is_busy, is_missed) = (is_busy(store, service), now.since(due) > START_DEADLINE);
         let status = service.schedule.as_mut()?;
@@ -135,7 +134,7 @@ fn advance(draft: &Draft<'_>, service: &mut Service, informed_at: Timestamp) -> 
 /// Records the run in progress as failed, if the nodes of all its unfinished tasks are lost.
 pub(crate) fn end_lost_run(store: &Store, service: &mut Service, now: Timestamp) {
     if lost_at(store, service).is_some_and(|at| at <= now) {
-        service.finish_run(store, Err("the task's node is down".to_owned()), now);
+        service.finish_run(store, Err(RunError::NodeDown), now);
     }
 }
 
@@ -149,7 +148,7 @@ fn lost_at(store: &Store, service: &Service) -> Option<Timestamp> {
 }
 
 /// Returns the result of the job's current run, or `None` if the run continues.
-fn result(draft: &Draft<'_>, service: &Service) -> Option<Result<(), String>> {
+fn result(draft: &Draft<'_>, service: &Service) -> Option<Result<(), RunError>> {
     let store = draft.store();
     if unfinished(store, service).next().is_some() {
         return None;
@@ -168,13 +167,13 @@ fn result(draft: &Draft<'_>, service: &Service) -> Option<Result<(), String>> {
         _ => 1,
     };
     Some(Err(match store.obstacle(service) {
-        _ if is_suspended(&service.spec) => "the job was scaled to 0".to_owned(),
-        _ if has_failed => TASK_FAILED.to_owned(),
+        _ if is_suspended(&service.spec) => RunError::Suspended,
+        _ if has_failed => RunError::TaskFailed,
         _ if completed >= required => return Some(Ok(())),
         Some(Obstacle::Waiting(_)) => return None,
         Some(Obstacle::DependencyFailed(it)) => {
-            format!("dependency {} {}", it.service, store.dependency_cause(service, &it)?)
+            RunError::Dependency { cause: store.dependency_cause(service, &it)?, service: it.service }
         }
-        _ => "no node is eligible".to_owned(),
+        _ => RunError::NoNode,
     }))
 }

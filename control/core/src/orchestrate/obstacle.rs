@@ -56,7 +56,7 @@ impl Store {
             TaskState::Failed | TaskState::Rejected => true,
             // Status 0 is a failure if the task had to keep running, or had to take over from a running task.
             TaskState::Complete if !service.spec.mode.is_job() => {
-                task.spec.restart.condition == RestartCondition::Any
+                service.restart_condition(&task.spec) == RestartCondition::Any
                     || Slot::of(task).tasks(self).iter().any(|other| other.may_run())
             }
             state => task.runs_at_most_once() && state > TaskState::Complete,
@@ -176,7 +176,7 @@ impl Store {
         let has_finished = |task: &Task| {
             task.status.state == TaskState::Complete
                 && (service.spec.mode.is_job()
-                    || (task.spec.restart.condition != RestartCondition::Any
+                    || (service.restart_condition(&task.spec) != RestartCondition::Any
                         && self.stays_ended(service, task)))
         };
         let tasks = self.service_tasks(service.id).filter(|task| is_from_current_run(service, task));

@@ -31,8 +31,7 @@ pub(super) fn allows_at(store: &Store, service: &Service, slot: Slot, last: &Tas
     if last.runs_at_most_once() {
         return !may_have_started(last);
     }
-    let policy = &last.spec.restart;
-    let condition = match policy.condition {
+    let condition = match service.restart_condition(&last.spec) {
         RestartCondition::None => was_interrupted(last) && last.spec.container.label_values().until_exit,
         RestartCondition::Any if !service.spec.mode.is_job() => true,
         RestartCondition::OnFailure | RestartCondition::Any => last.status.state != TaskState::Complete,

@@ -22,8 +22,8 @@ use super::task_facts::{
 use super::update_status::{is_paused, order};
 use super::work_queue::WorkQueue;
 use crate::draft::Draft;
-use crate::object::{AllocatedPort, Service, StampAction, Task, TaskState, VolumeSet};
-use crate::scheduler::is_suitable;
+use crate::object::{Service, StampAction, Task, TaskState, VolumeSet};
+use crate::scheduler::needs_place_of;
 use crate::spec::{Availability, ServiceMode, UpdateOrder};
 use crate::store::Store;
 
@@ -79,7 +79,7 @@ pub(super) fn reconcile(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &
         (serving, Some(next), _) if !has_to_move(draft.store(), service, &next) => {
             start_when_due(queue, draft, slot, &next, serving.is_some());
             succession::refresh(draft, service, next.id);
-            if serving.is_some_and(|serving| competes_for_resources(&serving, &next)) {
+            if serving.is_some() && is_unschedulable(&next) {
                 queue.wait_until(draft.now().next_multiple_of(REPLICA_RETRY), slot);
             }
         }
@@ -213,34 +213,18 @@ impl SlotTasks {
     }
 }
 
-/// Returns whether the running task `serving` must stop before its replacement, `next`, can be scheduled. That is
-/// necessary if the old task holds ports or resources that the replacement needs, and the old task's node is otherwise
-/// suitable for the replacement. Returns `false` while another task of the service is stopping.
+/// Returns whether the running task `serving` must stop before its replacement, `next`, can be scheduled. That is so only
+/// if `next` fits on the node of `serving` once that task is gone, and no other task of the service is stopping.
 fn blocks_successor(store: &Store, serving: &Task, next: &Task) -> bool {
-    let (needs, frees) = (&next.spec.resources, &serving.spec.resources);
-    let fits = needs.reservations.nano_cpus <= frees.reservations.nano_cpus
-        && needs.reservations.memory_bytes <= frees.reservations.memory_bytes
-        && needs.generic == frees.generic
-        && needs.named == frees.named;
-    let node = serving.node.and_then(|node| store.node(node));
     let leaves = |task: &Task| !task.should_run() && is_active_on_live_node(store, task);
-    competes_for_resources(serving, next)
+    is_unschedulable(next)
         && store.task_obstacle(next).is_none()
-        && fits
-        && node.is_some_and(|node| is_suitable(node, &next.spec))
+        && needs_place_of(store, next, serving)
         && !store.service_tasks(next.service).any(|task| leaves(task))
 }
 
-/// Returns whether the new task `next` is unschedulable and competes with `serving`, a task that is already running.
-/// The tasks compete if they use the same host port. They also compete if `next` reserves resources and is pinned to
-/// the node on which `serving` runs.
-fn competes_for_resources(serving: &Task, next: &Task) -> bool {
-    let takes = |port: &AllocatedPort| (port.published, port.protocol);
-    let clashes = |port| serving.host_ports.iter().any(|held| takes(held) == takes(port));
-    let waits = next.status.state == TaskState::Pending && !next.status.err.is_empty();
-    let is_bound = next.node.is_some() && next.node == serving.node;
-    let needs_resources = is_bound && next.host_ports.is_empty() && next.spec.resources.reserves_any();
-    waits && (needs_resources || next.host_ports.iter().any(clashes))
+fn is_unschedulable(task: &Task) -> bool {
+    task.status.state == TaskState::Pending && task.status.has_error()
 }
 
 /// Returns whether a task must move because its node is draining or no longer satisfies the placement constraints. A

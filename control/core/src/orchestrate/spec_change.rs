@@ -4,14 +4,14 @@
 use crate::allocate;
 use crate::canary_analysis::{Analysis, Verdict};
 use crate::id::{ConfigKind, SecretKind};
-use crate::object::{Service, UpdateState};
+use crate::object::{Service, UpdateFailure, UpdateState};
 use crate::orchestrate::{canary, dependencies, update_status};
-use crate::policy;
 use crate::refusal::Refusal;
 use crate::spec::{ServiceSpec, TaskSpec};
 use crate::store::{ContentKind, Store};
 use crate::text::excerpt;
 use crate::time::Timestamp;
+use crate::{access, policy};
 
 /// Returns the service with `spec` applied, starting an update if any task is now outdated.
 ///
@@ -43,16 +43,12 @@ pub(crate) fn updated(
 fn record_release(store: &Store, old: &Service, new: &mut Service) {
     if new.spec_version == old.spec_version {
         new.release.awaits_since.take_if(|_| dependencies::has_begun(store, old));
-        // A rollback keeps the policy, so it loses no change of the policy.
-        if policy::keep_in_rollback(&new.spec, &old.spec).ok().as_ref() != Some(&new.spec) {
-            new.release.amended_at = Some(store.index() + 1);
-        }
         return;
     }
     // A forced restart is not the version that the dependents wait for, and does not end the service's own wait.
     let restarted = TaskSpec { force_update: new.spec.task.force_update, ..old.spec.task.clone() };
     if !restarted.is_equivalent(&new.spec.task) {
-        (new.release.edited_at, new.release.rolled_back_at) = (store.index() + 1, 0);
+        new.release.rolled_back_at = 0;
     } else if !dependencies::are_ready(store, old) {
         return;
     }
@@ -72,24 +68,24 @@ pub(crate) fn is_unreleased(store: &Store, service: &Service) -> bool {
 }
 
 /// Returns a copy of the service `old` that is rolling back to its previous spec. In the copy, `previous_spec` is
-/// `None` and the update status has the message `message`. The network policy stays unchanged.
+/// `None`. `failure` is `None` if the user has requested the rollback. The restrictions of access stay.
 ///
 /// Fails if there is no previous spec, or if that spec's secrets, configs, VIPs or ports are no longer available.
 /// Also fails if the network policy cannot apply to that spec.
 pub(crate) fn rolled_back(
     store: &Store,
     old: &Service,
-    message: &str,
+    failure: Option<UpdateFailure>,
     now: Timestamp,
 ) -> Result<Service, Refusal> {
     let previous = old.previous_spec.as_deref().ok_or(Refusal::NoPreviousSpec { service: old.id })?;
-    let spec = policy::keep_in_rollback(&policy::loopback::with_dropped_ports(old), previous)?;
+    let spec = access::keep_restrictions(&old.spec, previous, policy::default_mode(store))?;
     let kept_policy = spec.labels != previous.labels;
     let mut service = Service { previous_spec: None, ..with_spec(store, old, spec, now)? };
     if service.spec_version != old.spec_version {
         (service.release.awaits_since, service.release.rolled_back_at) = (None, store.index() + 1);
     }
-    let mut update = update_status::begin_rollback(store, &service, message, kept_policy, now);
+    let mut update = update_status::begin_rollback(store, &service, failure, kept_policy, now);
     // A withdrawn canary must not return to the traffic while it is being replaced.
     if let Some((update, analysis)) =
         update.as_mut().zip(old.rejected_canary().and(old.canary()).and(old.analysis()))
@@ -149,7 +145,8 @@ fn with_spec(store: &Store, old: &Service, spec: ServiceSpec, now: Timestamp) ->
     check_references(store, &spec.task)?;
     let endpoint = allocate::service_endpoint(store, old.id, &spec, &old.endpoint)?;
     let mut service = Service { spec, endpoint, ..old.clone() };
-    service.release.dropped_private_ports = policy::loopback::dropped_private_ports(old, &service.spec);
+    service.release.has_data = !service.spec.labels.parsed().if_stateless.is_empty()
+        && store.service_tasks(old.id).any(|task| task.should_run() && task.bequest().is_some());
     if changes_tasks(old, &service) {
         service.spec_version += 1;
         if old.runs_on_update() && service.runs_on_update() {

@@ -97,11 +97,13 @@ pub(super) fn bind_to_volumes(store: &Store, mut task: Task) -> Task {
 
 /// Returns whether the task must wait for its volumes. It must wait while a volume move is past its `Copying` phase. It
 /// must also wait while a task of a removed service still mounts the volumes, which happens when a stack is removed and
-/// immediately redeployed.
+/// immediately redeployed, or a service is renamed.
 pub(super) fn are_volumes_busy(store: &Store, task: &Task) -> bool {
-    store.volumes_of(task).is_some_and(|set| {
-        set.is_switching() || store.volume_users(set).any(|user| store.service(user.service).is_none())
-    })
+    let predecessors = store.service(task.service).into_iter().flat_map(|it| &it.release.predecessors);
+    predecessors.flat_map(|id| store.service_tasks(*id)).any(|it| is_active_on_live_node(store, it))
+        || store.volumes_of(task).is_some_and(|set| {
+            set.is_switching() || store.volume_users(set).any(|user| store.service(user.service).is_none())
+        })
 }
 
 /// Ranks a task by how well it can serve traffic. Returns 0 if the task is not running, 1 if it is running but not

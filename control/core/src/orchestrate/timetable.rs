@@ -8,16 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::label::ServiceValues;
-use crate::object::{EndedRun, NodeState, ScheduleStatus, Service, Task, TaskState};
+use crate::object::{EndedRun, NodeState, ScheduleStatus, Service, Task, TaskCause, TaskState};
 use crate::spec::{ServiceMode, ServiceSpec};
 use crate::store::Store;
 use crate::time::Timestamp;
 
 /// Delay after which a run that has not started counts as missed.
 pub(super) const START_DEADLINE: Duration = Duration::from_mins(1);
-
-/// The error of a run whose task has ended without success. The task's own error replaces it, if there is one.
-pub(super) const TASK_FAILED: &str = "a task did not complete";
 
 /// The end of the error of a run whose task cannot be stopped, because its node is down.
 const MAY_OVERLAP: &str =
@@ -153,11 +150,10 @@ impl Service {
     }
 
     /// Records the result of the run in progress, if there is one. The orchestrator then stops its remaining tasks.
-    pub(super) fn finish_run(&mut self, store: &Store, result: Result<(), String>, now: Timestamp) {
+    pub(super) fn finish_run(&mut self, store: &Store, result: Result<(), RunError>, now: Timestamp) {
         let is_unreachable = unfinished(store, self)
             .filter_map(|task| store.node(task.node?))
             .any(|node| node.status.state == NodeState::Down);
-        let result = result.map_err(|reason| if is_unreachable { reason + MAY_OVERLAP } else { reason });
         let (Some(status), Some(job)) = (self.schedule.as_mut().filter(|it| it.is_running), self.job) else {
             return;
         };
@@ -165,31 +161,60 @@ impl Service {
         let task = tasks
             .filter(|it| result.is_err() && it.status.state != TaskState::Complete)
             .max_by_key(|it| it.age());
-        let error = result.err().map(|reason| match task.filter(|it| !it.status.err.is_empty()) {
-            Some(task) if reason == TASK_FAILED => task.status.err.clone(),
-            Some(task) => format!("{reason}: {}", task.status.err),
-            None => reason,
+        let quoted = task.map(|it| &it.status).filter(|it| !it.err.is_empty());
+        let overlap = if is_unreachable { MAY_OVERLAP } else { "" };
+        let error = result.err().map(|error| match (error, quoted) {
+            (RunError::TaskFailed, Some(status)) => format!("{}{overlap}", status.err),
+            (error, Some(status)) => format!("{error}{overlap}: {}", status.err),
+            (error, None) => format!("{error}{overlap}"),
         });
+        let cause = error.as_ref().and(quoted.map_or(Some(TaskCause::Orchestration), |it| it.cause));
         match error {
             Some(_) => status.failures += 1,
             None => status.succeeded_at = Some(now),
         }
         status.is_running = false;
-        status.last_run =
-            Some(EndedRun { iteration: job.iteration, ended_at: now, error, task: task.map(|it| it.id) });
+        status.last_run = Some(EndedRun {
+            iteration: job.iteration,
+            ended_at: now,
+            error,
+            cause,
+            task: task.map(|it| it.id),
+        });
     }
 
     /// Returns a scheduled job of `backup` without the runs that the lost cluster may have carried out. Returns `None`
     /// for other services.
     pub(crate) fn with_restored_schedule(&self, backup: &Store, now: Timestamp) -> Option<Self> {
-        const REASON: &str = "the cluster was restored from a backup";
         let mut status = self.schedule.clone()?;
-        if let Some(due) = status.catch_up(&self.spec, now, REASON) {
-            status.count_skips(1, REASON);
+        let reason = RunError::Restored.to_string();
+        if let Some(due) = status.catch_up(&self.spec, now, &reason) {
+            status.count_skips(1, &reason);
             status.use_up(&self.spec, due);
         }
         let mut service = Self { schedule: Some(status), ..self.clone() };
-        service.finish_run(backup, Err(REASON.to_owned()), now);
+        service.finish_run(backup, Err(RunError::Restored), now);
         Some(service)
     }
+}
+
+/// The reason why a run of a scheduled job has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RunError {
+    #[error("a task did not complete")]
+    TaskFailed,
+    #[error("the run timed out")]
+    TimedOut,
+    #[error("replaced by the next run")]
+    Replaced,
+    #[error("the task's node is down")]
+    NodeDown,
+    #[error("the job was scaled to 0")]
+    Suspended,
+    #[error("dependency {service} {cause}")]
+    Dependency { service: String, cause: String },
+    #[error("no node is eligible")]
+    NoNode,
+    #[error("the cluster was restored from a backup")]
+    Restored,
 }

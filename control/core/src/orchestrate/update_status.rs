@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use super::outdated::count_outdated_slots;
 use crate::draft::Draft;
-use crate::object::{Service, Task, UpdateState, UpdateStatus};
-use crate::spec::{ServiceMode, UpdateConfig, UpdateOrder};
+use crate::label::UpdateSetting;
+use crate::object::{Service, Task, UpdateFailure, UpdateState, UpdateStatus};
+use crate::spec::{FailureAction, ServiceMode, UpdateConfig, UpdateOrder};
 use crate::store::Store;
 use crate::time::Timestamp;
 
@@ -33,12 +34,16 @@ pub(super) fn begin(store: &Store, old: &Service, service: &Service, now: Timest
 pub(super) fn begin_rollback(
     store: &Store,
     service: &Service,
-    message: &str,
+    failure: Option<UpdateFailure>,
     kept_policy: bool,
     now: Timestamp,
 ) -> Option<UpdateStatus> {
-    let update = status(store, service, UpdateState::RollbackStarted, &with_note(message, kept_policy), now)?;
-    Some(UpdateStatus { kept_policy, ..update })
+    let message = failure
+        .as_ref()
+        .map_or("manually requested rollback".to_owned(), |it| format!("update rolled back {it}"));
+    let update =
+        status(store, service, UpdateState::RollbackStarted, &with_note(&message, kept_policy), now)?;
+    Some(UpdateStatus { kept_policy, failure, ..update })
 }
 
 /// Returns the status message `message`, followed by [`POLICY_KEPT`] if `kept_policy` is set.
@@ -64,6 +69,9 @@ fn status(
         failed: BTreeSet::new(),
         analysis: None,
         kept_policy: false,
+        failure: None,
+        canary: None,
+        index: store.index() + 1,
     })
 }
 
@@ -98,9 +106,16 @@ pub(super) fn is_monitored_by_update(service: &Service, task: &Task) -> bool {
     is_updating(service) && task.monitored && task.spec_version == service.spec_version
 }
 
-/// Returns the rollback config during a rollback, and the update config otherwise.
-pub(super) fn config(service: &Service) -> &UpdateConfig {
-    if is_rollback(service) { &service.spec.rollback } else { &service.spec.update }
+/// Returns the settings in effect: the rollback config during a rollback, and the update config otherwise.
+pub(super) fn config(service: &Service) -> UpdateConfig {
+    let mut config = if is_rollback(service) { service.spec.rollback } else { service.spec.update };
+    for setting in service.spec.labels.parsed().if_stateless.iter().filter(|_| service.release.has_data) {
+        match setting {
+            UpdateSetting::Order => config.order = UpdateOrder::StopFirst,
+            UpdateSetting::FailureAction => config.failure_action = FailureAction::Pause,
+        }
+    }
+    config
 }
 
 /// Returns the order in which a task is replaced: start-first or stop-first. The setting comes from the rollback config

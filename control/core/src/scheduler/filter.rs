@@ -12,6 +12,7 @@ use crate::image::architecture;
 use crate::object::{AllocatedPort, Node, Task};
 use crate::runtime_support::Feature;
 use crate::spec::{Placement, Platform, TaskSpec};
+use crate::store::Store;
 
 /// A scheduling filter. The variants are in evaluation order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,6 +84,19 @@ pub(crate) fn is_suitable(node: &Node, spec: &TaskSpec) -> bool {
         && is_supported(node, &spec.placement)
         && spec.placement.admits(node)
         && missing_runtime_feature(node, spec).is_none()
+}
+
+/// Returns whether the pending `task` fits on the node of `other` if, and only if, `other` is gone.
+pub(crate) fn needs_place_of(store: &Store, task: &Task, other: &Task) -> bool {
+    let node = other.node.filter(|node| task.node.is_none_or(|bound| bound == *node));
+    let Some(node) = node.and_then(|node| store.node(node)) else { return false };
+    let mut loads = NodeLoads::default();
+    loads.put_node(node);
+    store.node_tasks(node.id).for_each(|it| loads.set_task(it.id, Some(it)));
+    let fits = |loads: &NodeLoads| loads.iter().any(|(node, load)| failed_filter(node, load, task).is_none());
+    let fits_beside = fits(&loads);
+    loads.set_task(other.id, None);
+    !fits_beside && fits(&loads)
 }
 
 fn missing_runtime_feature(node: &Node, spec: &TaskSpec) -> Option<Feature> {

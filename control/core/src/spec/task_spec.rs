@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{ConfigId, NetworkId, SecretId};
 use crate::label::{ContainerValues, FromLabels, Labels, SERVICE_LABEL_PREFIX};
 use crate::port::Port;
-use crate::spec::{ContainerOptions, DnsConfig, HostEntry};
+use crate::spec::{ContainerOptions, DnsConfig, HostEntry, MountSource};
 
 /// Default time between the stop signal and SIGKILL.
 pub const DEFAULT_STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -38,6 +38,19 @@ pub struct TaskSpec {
 }
 
 impl TaskSpec {
+    /// Returns the names of the volumes, and the paths other than sockets, that the task mounts for writing.
+    pub(crate) fn written_sources(&self) -> BTreeSet<&str> {
+        let mounts = self.container.options.mounts.iter().filter(|mount| !mount.read_only);
+        let sources = mounts.filter_map(|mount| match &mount.source {
+            MountSource::Volume { name, .. } => name.as_deref(),
+            MountSource::Bind { path, .. } => {
+                Some(path.trim_end_matches('/')).filter(|it| it.rsplit('.').next() != Some("sock"))
+            }
+            MountSource::Tmpfs { .. } => None,
+        });
+        sources.collect()
+    }
+
     /// Returns the names of the task's volumes whose data exists only on the task's node.
     pub fn node_volumes(&self) -> impl Iterator<Item = &str> {
         self.container.options.mounts.iter().filter_map(|mount| mount.source.node_volume())

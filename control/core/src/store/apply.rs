@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{Change, Conflict, Delta, Expect, Key, Object, Store, Transaction, Write};
 use crate::content::Content;
-use crate::object::{Certificate, Cluster, Meta, Network, Node, Service, Task, Volume, VolumeSet};
+use crate::object::{Certificate, Cluster, Meta, Network, Node, Revision, Service, Task, Volume, VolumeSet};
 use crate::spec::TaskSpec;
 use crate::time::Timestamp;
 
@@ -61,6 +61,7 @@ impl Store {
                 Change::VolumeSet(delta) => Change::VolumeSet(reverse(delta)),
                 Change::Volume(delta) => Change::Volume(reverse(delta)),
                 Change::Certificate(delta) => Change::Certificate(reverse(delta)),
+                Change::Revision(delta) => Change::Revision(reverse(delta)),
             });
         }
     }
@@ -103,6 +104,9 @@ impl Store {
             Key::VolumeSet(id) => Change::VolumeSet(Delta { old: self.volume_set(id).cloned(), new: None }),
             Key::Certificate(key) => {
                 Change::Certificate(Delta { old: self.certificates.all.get(&key).cloned(), new: None })
+            }
+            Key::Revision(key) => {
+                Change::Revision(Delta { old: self.revisions.get(&key).cloned(), new: None })
             }
             Key::Volume(key) => Change::Volume(Delta { old: self.volumes.get(&key).cloned(), new: None }),
         };
@@ -154,6 +158,9 @@ impl Store {
             Object::Certificate(new) => {
                 Change::Certificate(delta(self.certificate(&new.host), new, |it| it.meta = meta))
             }
+            Object::Revision(new) => {
+                Change::Revision(delta(self.revisions.get(&new.key()), new, |it| it.meta = meta))
+            }
             Object::Secret(new) => {
                 Change::Secret(delta(self.secrets.get(new.id), new, |it: &mut Content<_>| it.meta = meta))
             }
@@ -182,6 +189,7 @@ impl Store {
                 swap(&mut self.nodes, old, new, |node| node.id);
             }
             Change::Volume(Delta { old, new }) => swap(&mut self.volumes, old, new, Volume::key),
+            Change::Revision(Delta { old, new }) => swap(&mut self.revisions, old, new, Revision::key),
             Change::Network(Delta { old, new }) => {
                 self.index_network(old.as_deref(), new.as_deref());
                 swap(&mut self.networks, old, new, |network| network.id);

@@ -1,5 +1,6 @@
 //! The tables of secrets and configs, indexed by ID, by name and by the services that use them.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -142,6 +143,17 @@ impl<K: ContentKind> ContentTable<K> {
     pub fn users(&self, id: Id<K>) -> impl Iterator<Item = ServiceId> {
         let range = (id, ServiceId::from_bits(0))..=(id, ServiceId::from_bits(u128::MAX));
         self.users.range(range).map(|(_, service)| *service)
+    }
+
+    /// Returns `base` and its later versions, such as `base.v2`, by their numbers.
+    pub(crate) fn versions(&self, base: &str) -> BTreeMap<u32, &Arc<Content<K>>> {
+        let prefix = format!("{}.v", base.to_ascii_lowercase());
+        let later = self
+            .names
+            .range(prefix.clone()..)
+            .map_while(|(name, id)| Some((name.strip_prefix(&prefix)?, id)));
+        let later = later.filter_map(|(number, id)| Some((number.parse().ok()?, self.get(*id)?)));
+        later.chain(self.by_name(base).map(|first| (1, first))).collect()
     }
 
     /// Returns the secrets that the routes of `spec` name. Routes use no configs.

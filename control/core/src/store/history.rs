@@ -130,6 +130,7 @@ fn change_weight(change: &Change) -> usize {
         Change::VolumeSet(delta) => size(delta),
         Change::Volume(delta) => size(delta),
         Change::Certificate(delta) => size(delta),
+        Change::Revision(delta) => size(delta),
     };
     1 + bytes / CHANGE_BYTES
 }

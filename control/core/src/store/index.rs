@@ -40,6 +40,7 @@ impl Store {
         self.secrets.index_user(old, new);
         self.configs.index_user(old, new);
         self.index_service_volumes(old, new);
+        self.index_stack(old, new);
         if let Some(old) = old {
             self.kept.release(old, new);
             self.service_names.remove(&*old.spec.name.as_str().to_ascii_lowercase());

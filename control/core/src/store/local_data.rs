@@ -5,7 +5,7 @@
 
 use super::Store;
 use crate::id::NodeId;
-use crate::label::PIN_DIRECTORIES;
+use crate::label::{PIN_DIRECTORIES, UpdateSetting};
 use crate::object::{AnonymousVolumes, DirectoryPin, LocalData, Service, Task};
 use crate::spec::{MountSource, ServiceMode, ServiceSpec, TaskSpec, UpdateOrder};
 
@@ -117,6 +117,7 @@ impl Store {
         let change = match spec.mode {
             ServiceMode::Replicated { replicas: 0 } => "is scaled to 0",
             _ if spec.update.order == UpdateOrder::StartFirst
+                && !spec.labels.parsed().if_stateless.contains(&UpdateSetting::Order)
                 && !spec.task.is_equivalent(&service.spec.task) =>
             {
                 "is updated start-first"

@@ -262,6 +262,7 @@ impl Store {
             Key::VolumeSet(id) => self.volume_set(id).cloned().map(Object::VolumeSet),
             Key::Volume(key) => self.volumes.get(&key).cloned().map(Object::Volume),
             Key::Certificate(key) => self.certificates.all.get(&key).cloned().map(Object::Certificate),
+            Key::Revision(key) => self.revisions.get(&key).cloned().map(Object::Revision),
         }
     }
 }

@@ -12,7 +12,7 @@ use super::kept_addresses::KeptAddress;
 use super::{AuditRecord, Change, Delta, Store};
 use crate::content::{Config, Secret};
 use crate::id::{NetworkId, ServiceId};
-use crate::object::{Certificate, Cluster, Network, Node, Service, Task, Volume, VolumeSet};
+use crate::object::{Certificate, Cluster, Network, Node, Revision, Service, Task, Volume, VolumeSet};
 use crate::spec::TaskSpec;
 use crate::version::{ClusterVersion, FIRST_VERSION};
 
@@ -58,6 +58,8 @@ struct SnapshotBody {
     volumes: Vec<Volume>,
     #[cbor(n(14), skip_if = "mesh_encoding::is_default")]
     certificates: Vec<Certificate>,
+    #[cbor(n(15), with = "mesh_encoding::foreign")]
+    revisions: Vec<Arc<Revision>>,
 }
 
 impl Store {
@@ -77,6 +79,7 @@ impl Store {
         hash_table(&mut all, &mut buffer, self.configs.iter().map(Arc::as_ref));
         hash_table(&mut all, &mut buffer, self.cursors.iter());
         hash_table(&mut all, &mut buffer, self.kept.iter());
+        hash_table(&mut all, &mut buffer, self.revisions.values().map(Arc::as_ref));
         // The following tables were added to the format later. Hash them only if they are not empty, so that stores
         // without them keep their digest.
         if !self.volume_sets.is_empty() {
@@ -111,6 +114,7 @@ impl Store {
             volume_sets: self.volume_sets().cloned().collect(),
             volumes: self.volumes().map(|volume| Volume::clone(volume)).collect(),
             certificates: self.certificates().map(|it| Certificate::clone(it)).collect(),
+            revisions: self.revisions.values().cloned().collect(),
             audit: self.audit_after(0).map(|(sequence, record)| (sequence, record.clone())).collect(),
         })
     }
@@ -167,6 +171,7 @@ impl Store {
         for certificate in contents.certificates {
             self.apply_change(Change::Certificate(Delta { old: None, new: Some(Arc::new(certificate)) }));
         }
+        self.revisions.extend(contents.revisions.into_iter().map(|revision| (revision.key(), revision)));
         self.cursors = contents.cursors.into_iter().collect();
         for address in contents.kept {
             self.kept.insert(address);

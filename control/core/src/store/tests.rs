@@ -55,6 +55,7 @@ fn web(store: &Store) -> Arc<Service> {
 fn task(store: &Store, number: u128, id: u32, address: &str) -> Task {
     let service = web(store);
     let status = TaskStatus {
+        cause: None,
         state: TaskState::Pending,
         timestamp: AT,
         message: String::new(),

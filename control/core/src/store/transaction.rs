@@ -9,9 +9,10 @@ use super::audit::AuditRecord;
 use super::format::{self, DecodeError, TRANSACTION_MAX};
 use crate::content::{Config, Secret};
 use crate::id::{
-    CertificateKey, ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeKey, VolumeSetId,
+    CertificateKey, ConfigId, NetworkId, NodeId, RevisionKey, SecretId, ServiceId, TaskId, VolumeKey,
+    VolumeSetId,
 };
-use crate::object::{Certificate, Cluster, Meta, Network, Node, Service, Task, Volume, VolumeSet};
+use crate::object::{Certificate, Cluster, Meta, Network, Node, Revision, Service, Task, Volume, VolumeSet};
 use crate::time::Timestamp;
 
 /// A list of writes that are applied atomically.
@@ -90,6 +91,8 @@ pub enum Object {
     Volume(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Volume>),
     #[n(9)]
     Certificate(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Certificate>),
+    #[n(10)]
+    Revision(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Revision>),
 }
 
 /// The kind and ID of a stored object.
@@ -115,6 +118,8 @@ pub enum Key {
     Volume(#[n(0)] VolumeKey),
     #[n(9)]
     Certificate(#[n(0)] CertificateKey),
+    #[n(10)]
+    Revision(#[n(0)] RevisionKey),
 }
 
 /// The effect of a write on one object.
@@ -130,6 +135,7 @@ pub enum Change {
     VolumeSet(Delta<VolumeSet>),
     Volume(Delta<Volume>),
     Certificate(Delta<Certificate>),
+    Revision(Delta<Revision>),
 }
 
 /// An object before and after a change.
@@ -272,6 +278,7 @@ impl Object {
             Self::VolumeSet(set) => Key::VolumeSet(set.id),
             Self::Volume(volume) => Key::Volume(volume.key()),
             Self::Certificate(certificate) => Key::Certificate(certificate.key()),
+            Self::Revision(revision) => Key::Revision(revision.key()),
         }
     }
 
@@ -287,6 +294,7 @@ impl Object {
             Self::VolumeSet(set) => set.meta,
             Self::Volume(volume) => volume.meta,
             Self::Certificate(certificate) => certificate.meta,
+            Self::Revision(revision) => revision.meta,
         }
     }
 
@@ -324,6 +332,7 @@ impl std::fmt::Display for Key {
             Self::VolumeSet(id) => write!(f, "volume set {id}"),
             Self::Volume(key) => write!(f, "volume {key}"),
             Self::Certificate(key) => write!(f, "certificate {key}"),
+            Self::Revision(key) => write!(f, "revision {key}"),
         }
     }
 }
@@ -337,4 +346,4 @@ macro_rules! object_from {
         }
     )*};
 }
-object_from!(Cluster, Node, Network, Service, Task, VolumeSet, Volume, Certificate);
+object_from!(Cluster, Node, Network, Service, Task, VolumeSet, Volume, Certificate, Revision);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Disk;
 use crate::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate, EndpointView, GapError};
 use crate::id::TaskId;
-use crate::object::{ContainerStatus, EndpointId, Health, LocalData, Task, TaskState, TaskStatus};
+use crate::object::{ContainerStatus, EndpointId, Health, LocalData, Task, TaskCause, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// The simulated behaviour of a fake agent's tasks.
@@ -319,10 +319,17 @@ fn next_state(task: &Task, state: TaskState) -> Option<TaskState> {
 }
 
 fn status(state: TaskState, at: Timestamp) -> TaskStatus {
-    let err = match state {
-        TaskState::Preparing => TaskStatus::DOWNLOADING,
-        TaskState::Failed => "task: non-zero exit (1)",
-        _ => "",
+    let (cause, err) = match state {
+        TaskState::Preparing => (Some(TaskCause::Downloading), "downloading the image"),
+        TaskState::Failed => (Some(TaskCause::Exited), "task: non-zero exit (1)"),
+        _ => (None, ""),
     };
-    TaskStatus { state, timestamp: at, message: state.to_string(), err: err.to_owned(), container: None }
+    TaskStatus {
+        state,
+        timestamp: at,
+        message: state.to_string(),
+        err: err.to_owned(),
+        container: None,
+        cause,
+    }
 }

@@ -76,8 +76,7 @@ pub fn service_spec(service: &str, replicas: u32) -> ServiceSpec {
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         registry_login: SecretString::default(),
-        legacy_networks: false,
-        network_options: [].into(),
+        spelling: crate::spec::Spelling::default(),
     }
 }
 

@@ -107,13 +107,20 @@ fn changes_neither_start_nor_interrupt_runs() {
 #[test]
 fn stack_rollback_restores_job_without_running_it() {
     let (mut cluster, id) = hourly(&[]);
-    let (old, mut new) = (cluster.store.service(id).unwrap().clone(), spec("@daily", &[]));
+    let options = command::stack::Options { stack: "shop".to_owned(), ..Default::default() };
+    let deploy = |cluster: &mut VirtualCluster, spec| {
+        let members = vec![mesh_core::object::Member { spec, keeps_scale: false }];
+        cluster.change_stack(&options, |it| it.deploy(members, String::new())).unwrap();
+    };
+    let first = cluster.store.service(id).unwrap().spec.clone();
+    cluster.remove_service(id).unwrap();
+    deploy(&mut cluster, first);
+    let old = cluster.store.services().next().unwrap().clone();
+    let id = old.id;
+    let mut new = spec("@daily", &[]);
     new.task.force_update = 1;
-    let mut change = command::update_service(&cluster.store, id, old.meta.version, new, cluster.now).unwrap();
-    command::record_deployment(&cluster.store, &mut change, cluster.store.index());
-    cluster.commit(&change).unwrap();
-    let undo = command::rollback_stack(&cluster.store, &[cluster.store.service(id).unwrap()], cluster.now);
-    cluster.commit(&undo.unwrap().1).unwrap();
+    deploy(&mut cluster, new);
+    cluster.change_stack(&options, |it| it.roll_back(None)).unwrap();
     assert_eq!(cluster.store.service(id).unwrap().spec, old.spec);
     assert_eq!(runs_after(&mut cluster, id, 61), [1, 0, 0]);
 }

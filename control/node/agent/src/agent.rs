@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use mesh_core::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate, NodeRoleSpec};
 use mesh_core::id::TaskId;
-use mesh_core::object::{TaskDeparture, TaskState, TaskStatus};
+use mesh_core::object::{TaskCause, TaskDeparture, TaskState};
 use mesh_dataplane::ProbeResults;
 use mesh_identity::files::FileError;
 use mesh_process::essential;
@@ -218,7 +218,7 @@ impl Agent {
             }
             Event::AwaitsImage { task } => {
                 if let Some(entry) = self.tasks.get_mut(&task).filter(|entry| entry.run.busy.is_some())
-                    && entry.set_error(TaskStatus::DOWNLOADING)
+                    && entry.set_error(Some(TaskCause::Downloading), "downloading the image to this node")
                 {
                     self.outbox.put(task, entry.status.clone());
                 }
@@ -381,7 +381,7 @@ impl Agent {
         };
         tracing::warn!(task = %id, error = failure.error, ?wait, "cannot {verb} a task because of a node error; retrying");
         entry.run.busy = operation;
-        if entry.set_error(&format!("this node cannot {verb} the task right now: {}", failure.error)) {
+        if entry.set_error(None, &format!("this node cannot {verb} the task right now: {}", failure.error)) {
             self.outbox.put(id, entry.status.clone());
         }
         let events = self.events.clone();

@@ -90,6 +90,7 @@ pub fn task(id: u8, slot: u32) -> Task {
             timestamp: Timestamp::ZERO,
             message: String::new(),
             err: String::new(),
+            cause: None,
             container: None,
         },
         endpoints: vec![endpoint(0, INGRESS), endpoint(1, FRONT)],

@@ -63,6 +63,7 @@ impl SavedState {
         let Some(status) = status.filter(|status| !status.state.is_final()) else { return };
         (status.state, status.timestamp) = (TaskState::Shutdown, now);
         (status.message, status.err) = (HOST_SHUTDOWN.to_owned(), String::new());
+        status.cause = None;
         if let Some(container) = &mut status.container {
             (container.pid, container.exit_code) = (0, exit_code);
         }

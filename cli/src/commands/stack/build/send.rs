@@ -4,12 +4,15 @@ use std::collections::BTreeSet;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use hyper::Method;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::image::{ImageInspect, ImagesPruned};
 use mesh_api::percent_encode;
+use serde::de::IgnoredAny;
 
 use super::BuiltImage;
 use crate::client::Client;
+use crate::commands::stack::name::stack_path;
 use crate::error::CliError;
 use crate::http::upload::Source;
 use crate::output::Output;
@@ -38,11 +41,11 @@ pub async fn send_images(
         }
         let all = archive.layers.iter().cloned().collect();
         let missing = missing_layers(&archive.layers, &stored, is_native);
-        let sent = match send(image, &missing, client, output).await {
+        let sent = match client.load_images(source(image, &missing, output)?).await {
             // The node may have removed a layer in the meantime, or found it corrupt.
             Err(error @ CliError::Daemon { .. }) if missing != all => {
                 output.note(&format!("warning: {error}; trying again with all layers"));
-                send(image, &all, client, output).await
+                client.load_images(source(image, &all, output)?).await
             }
             sent => sent,
         };
@@ -81,18 +84,32 @@ fn missing_layers(layers: &[String], stored: &[ImageInspect], is_native: bool) -
     (0..layers.len()).filter(|at| !is_stored(*at)).map(|at| layers[at].clone()).collect()
 }
 
-async fn send(
-    image: &BuiltImage,
-    layers: &BTreeSet<String>,
+/// Sends `images` to the leader without their tags, as a deployer of `stack` must.
+pub async fn upload_images(
+    images: &[BuiltImage],
+    stack: &str,
     client: &Client,
     output: &mut Output,
 ) -> Result<(), CliError> {
+    let path = format!("{}/images", stack_path(stack));
+    for image in images {
+        let stored: Vec<ImageInspect> = client.http().get(&path).await?;
+        let id = &image.archive.id;
+        if stored.iter().all(|it| it.id != *id) {
+            let archive = source(image, &missing_layers(&image.archive.layers, &stored, true), output)?;
+            client.http().upload::<IgnoredAny>(Method::POST, &format!("{path}?id={id}"), archive).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Announces the transfer of `image`, and returns an archive with only these `layers`.
+fn source(image: &BuiltImage, layers: &BTreeSet<String>, output: &mut Output) -> Result<Source, CliError> {
     let (archive, name, layers) = (image.archive.clone(), image.names.join(", "), layers.clone());
     let (total, size) = (plural(archive.layers.len() as u64, "layer"), decimal_size(archive.size(&layers)));
     output.line(&format!("Sending image {name}: {} of {total} ({size})", layers.len()))?;
     let write = move |to| archive.write(&layers, GzEncoder::new(to, Compression::fast()))?.finish().map(drop);
-    let source = Source::generated(name, write)?.with_progress(ByteCounter::new("Sent"));
-    client.load_images(source).await.map(drop)
+    Ok(Source::generated(name, write)?.with_progress(ByteCounter::new("Sent")))
 }
 
 /// Removes the node's untagged images that match `filters`. The node keeps those that a task or a rollback needs.

@@ -116,7 +116,10 @@ async fn read_upload(body: &mut Body) -> Result<(RestoreRequest, Vec<u8>), ApiEr
 fn validate(request: &RestoreRequest, store: Store) -> Result<requests::RestoreRequest, ApiError> {
     let invalid = |field: &'static str, error| {
         let nodes: Vec<_> = store.nodes().map(|node| node.description.hostname.as_str()).collect();
-        ApiError::field(field, format!("{error}; the backup has the nodes {}", nodes.join(", ")))
+        ApiError::field(
+            field,
+            format!("{error}; the backup has the nodes {} (specify one of these nodes)", nodes.join(", ")),
+        )
     };
     let replaced = match request.replace_node.as_str() {
         "" => None,

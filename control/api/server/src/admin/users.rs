@@ -31,6 +31,7 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<JsonResponse<Vec<Wire
     let shown = users.into_iter().flat_map(|users| &users.by_name).map(|(name, user)| WireUser {
         name: name.to_string(),
         role: user.role.as_str().to_owned(),
+        stack: if let UserRole::Deployer(stack) = &user.role { Some(stack.clone()) } else { None },
         fingerprint: hex(&user.fingerprint),
         created_at: time_text(user.created_at),
         expires_at: time_text(user.expires_at),
@@ -47,8 +48,18 @@ pub async fn add(
     Json(request): Json<UserCreate>,
 ) -> Result<(StatusCode, JsonResponse<UserCreated>), ApiError> {
     let name = service::name("Name", &request.name)?;
-    let role = [UserRole::Viewer, UserRole::Admin].into_iter().find(|role| role.as_str() == request.role);
-    let role = role.ok_or_else(|| ApiError::field("Role", "expected viewer or admin"))?;
+    let role = match (request.role.as_str(), &request.stack) {
+        ("viewer", None) => UserRole::Viewer,
+        ("admin", None) => UserRole::Admin,
+        ("deployer", Some(stack)) => UserRole::Deployer(service::name("Stack", stack)?.to_string()),
+        ("viewer" | "admin" | "deployer", _) => {
+            return Err(ApiError::field(
+                "Stack",
+                "a deployer needs a stack, and the other roles cannot be limited to one",
+            ));
+        }
+        _ => return Err(ApiError::field("Role", "expected viewer, deployer or admin")),
+    };
     let expiry = if request.expiry == 0 { EXPIRY_DEFAULT } else { Duration::from_nanos(request.expiry) };
     if !EXPIRY_RANGE.contains(&expiry) {
         return Err(ApiError::field("Expiry", "must be between one minute and ten years"));
@@ -66,8 +77,12 @@ pub async fn add(
             .map_err(broken_ca)?
             .issue(&request.certificate_request, &name, SystemTime::now(), expiry)
             .map_err(|error| ApiError::field("CertificateRequest", error.to_string()))?;
-        let user =
-            User { role, fingerprint: issued.fingerprint, created_at, expires_at: created_at + expiry };
+        let user = User {
+            role: role.clone(),
+            fingerprint: issued.fingerprint,
+            created_at,
+            expires_at: created_at + expiry,
+        };
         let created = UserCreated { certificate: issued.pem, root_certificate: users.root.clone() };
         Ok((created, add_user(store, users, name.clone(), user)?))
     });

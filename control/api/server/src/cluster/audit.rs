@@ -76,6 +76,12 @@ pub fn add_records(store: &Store, transaction: &mut Transaction) {
     }
 }
 
+/// Returns the name of the client of the current request.
+pub fn current_user() -> String {
+    let caller = CALLER.try_with(Clone::clone).unwrap_or_default();
+    caller.split_once('@').map_or("unknown", |(user, _)| user).to_owned()
+}
+
 /// Returns the write that appends `record` to the audit trail, with the client of the current request as its user.
 pub fn attributed(record: AuditRecord) -> Write {
     let caller = CALLER.try_with(Clone::clone).unwrap_or_default();

@@ -22,9 +22,9 @@ pub async fn commit<T>(
 ) -> Result<T, ApiError> {
     let decided = transact(store, |store| {
         let (value, mut transaction) = decide(store, &mut SystemEntropy)?;
-        check_own_certificates(store, &transaction)?;
+        check_own_certificates(store, store, &transaction)?;
         audit::add_records(store, &mut transaction);
-        Ok((value, Some(transaction)))
+        Ok((value, Some(transaction).filter(|it| !it.writes.is_empty())))
     });
     decided.await.map_err(|error| match error {
         TransactError::Refused(refusal) => refusal,
@@ -39,7 +39,12 @@ pub async fn commit<T>(
 /// Fails if a service starts to use a certificate that cannot be served. `mesh-core` cannot parse certificates.
 ///
 /// The certificates of the current and the previous spec are not checked, so an expired one never blocks a rollback.
-pub fn check_own_certificates(store: &Store, transaction: &Transaction) -> Result<(), ApiError> {
+/// The store `secrets` also has those that the transaction creates.
+pub fn check_own_certificates(
+    store: &Store,
+    secrets: &Store,
+    transaction: &Transaction,
+) -> Result<(), ApiError> {
     for write in &transaction.writes {
         let Write::Put { object: Object::Service(new), .. } = write else { continue };
         for (host, name) in &new.spec.labels.parsed().routes.certificates {
@@ -48,7 +53,7 @@ pub fn check_own_certificates(store: &Store, transaction: &Transaction) -> Resul
                 .into_iter()
                 .flat_map(|old| [&old.spec].into_iter().chain(old.previous_spec.as_deref()));
             if !known.any(|spec| spec.labels.parsed().routes.certificates.get(host) == Some(name))
-                && let Some(secret) = store.secrets().by_name(name)
+                && let Some(secret) = secrets.secrets().by_name(name)
                 && let Err(error) = mesh_identity::https::import(secret, host, transaction.at)
             {
                 let reason = format!("secret {name}: {error}; it must hold the host's chain and key");

@@ -5,5 +5,6 @@ mod names;
 pub mod nodes;
 pub mod secrets_and_configs;
 pub mod services;
-pub mod stack_plan;
+pub mod stack_images;
+pub mod stacks;
 pub mod tasks;

@@ -162,7 +162,7 @@ fn line(step: Result<PullStep, RuntimeError>) -> io::Result<Bytes> {
         },
         Err(error) => Progress {
             error: error.to_string(),
-            error_detail: Some(ErrorResponse { message: error.to_string() }),
+            error_detail: Some(ErrorResponse { message: error.to_string(), code: None }),
             ..Progress::default()
         },
     };

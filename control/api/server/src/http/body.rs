@@ -19,6 +19,9 @@ use crate::error::ApiError;
 /// Maximum size of a buffered request body, in bytes.
 pub const BODY_MAX: usize = 2 << 20;
 
+/// The limit for a whole stack. In Base64, its secrets and configs can then almost fill one transaction.
+pub const STACK_BODY_MAX: usize = 20 << 20;
+
 /// Size in bytes above which a request body counts as large. A large body holds one of [`LARGE_BODIES_MAX`] semaphore
 /// permits until the handler returns.
 const LARGE_BODY_THRESHOLD: usize = 64 << 10;
@@ -45,9 +48,9 @@ impl Default for LargeBodies {
 }
 
 /// Buffers the request body, and then passes the request to `next`.
-pub async fn read_body(permits: &LargeBodies, request: Request, next: Next<'_>) -> Response {
+pub async fn read_body(permits: &LargeBodies, limit: usize, request: Request, next: Next<'_>) -> Response {
     let (parts, body) = request.into_parts();
-    match read(body, &permits.0, &Owner::of(&parts.headers)).await {
+    match read(body, limit, &permits.0, &Owner::of(&parts.headers)).await {
         Ok((bytes, _permit)) => next.run(Request::from_parts(parts, Body::from(bytes))).await,
         Err(error) => error.into_response(),
     }
@@ -55,7 +58,12 @@ pub async fn read_body(permits: &LargeBodies, request: Request, next: Next<'_>) 
 
 /// Reads a whole request body. A body above `LARGE_BODY_THRESHOLD` is returned with a permit from `permits`. Fails if
 /// the body is too large, too slow or truncated, or if no permit becomes free in time.
-async fn read(mut body: Body, permits: &Shares, owner: &Owner) -> Result<(Bytes, Option<Permit>), ApiError> {
+async fn read(
+    mut body: Body,
+    limit: usize,
+    permits: &Shares,
+    owner: &Owner,
+) -> Result<(Bytes, Option<Permit>), ApiError> {
     let slow = |_| ApiError::SlowBody { limit: READ_TIMEOUT };
     let mut text = Vec::new();
     if !timeout(READ_TIMEOUT, fill(&mut body, &mut text, LARGE_BODY_THRESHOLD)).await.map_err(slow)?? {
@@ -63,22 +71,27 @@ async fn read(mut body: Body, permits: &Shares, owner: &Owner) -> Result<(Bytes,
     }
     let permit = timeout(READ_TIMEOUT, permits.take(owner)).await.ok().or_else(|| permits.try_take(owner));
     let permit = permit.ok_or(ApiError::Busy { limit: LARGE_BODIES_MAX })?;
-    if timeout(READ_TIMEOUT, fill(&mut body, &mut text, BODY_MAX)).await.map_err(slow)?? {
+    if timeout(READ_TIMEOUT, fill(&mut body, &mut text, limit)).await.map_err(slow)?? {
         drop((text, permit));
         discard_body(body).await;
-        return Err(ApiError::TooLarge { limit: BODY_MAX });
+        return Err(ApiError::TooLarge { limit });
     }
     Ok((text.into(), Some(permit)))
 }
 
 /// Buffers a whole request or response body that this server proxies, for example to the Docker Engine. The body does
 /// not count towards `LARGE_BODIES_MAX`. Fails if the body is too large, too slow or truncated.
-pub async fn read_for_forwarding(mut body: Body) -> Result<Bytes, ApiError> {
+pub async fn read_for_forwarding(body: Body) -> Result<Bytes, ApiError> {
+    read_up_to(body, BODY_MAX).await
+}
+
+/// Does the work of [`read_for_forwarding`] with another `limit` in bytes.
+pub async fn read_up_to(mut body: Body, limit: usize) -> Result<Bytes, ApiError> {
     let mut text = Vec::new();
-    let is_too_large = timeout(READ_TIMEOUT, fill(&mut body, &mut text, BODY_MAX)).await;
+    let is_too_large = timeout(READ_TIMEOUT, fill(&mut body, &mut text, limit)).await;
     if is_too_large.map_err(|_| ApiError::SlowBody { limit: READ_TIMEOUT })?? {
         discard_body(body).await;
-        return Err(ApiError::TooLarge { limit: BODY_MAX });
+        return Err(ApiError::TooLarge { limit });
     }
     Ok(text.into())
 }
@@ -133,13 +146,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn concurrency_limit_applies_only_to_large_bodies() {
         let (permits, ann, bob) = (LargeBodies::default().0, Owner::new("user ann"), Owner::new("user bob"));
-        let large = |owner| read(Body::from(vec![b'x'; LARGE_BODY_THRESHOLD + 1]), &permits, owner);
+        let large = |owner| read(Body::from(vec![b'x'; LARGE_BODY_THRESHOLD + 1]), BODY_MAX, &permits, owner);
         let mut held = Vec::new();
         for _ in 0..LARGE_BODIES_MAX * 3 / 4 {
             held.push(large(&ann).await.unwrap());
         }
         assert!(matches!(large(&ann).await, Err(ApiError::Busy { .. })));
-        read(Body::from("small"), &permits, &ann).await.unwrap();
+        read(Body::from("small"), BODY_MAX, &permits, &ann).await.unwrap();
         large(&bob).await.unwrap();
         drop(held.pop());
         large(&ann).await.unwrap();
@@ -151,7 +164,7 @@ mod tests {
         for size in [1, LARGE_BODY_THRESHOLD + 1] {
             let first_chunk = stream::iter([Ok::<_, Infallible>(Bytes::from(vec![b'x'; size]))]);
             let (body, started) = (Body::from_stream(first_chunk.chain(stream::pending())), Instant::now());
-            assert!(matches!(read(body, &permits, &owner).await, Err(ApiError::SlowBody { .. })));
+            assert!(matches!(read(body, BODY_MAX, &permits, &owner).await, Err(ApiError::SlowBody { .. })));
             assert!(started.elapsed() <= READ_TIMEOUT + Duration::from_secs(1), "{:?}", started.elapsed());
         }
         assert!(permits.try_take(&owner).is_some());
@@ -162,7 +175,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("api.sock");
         let reject = async |request: Request| {
-            read_body(&LargeBodies::default(), request, Next::new(|_| async { StatusCode::FORBIDDEN })).await
+            read_body(
+                &LargeBodies::default(),
+                BODY_MAX,
+                request,
+                Next::new(|_| async { StatusCode::FORBIDDEN }),
+            )
+            .await
         };
         let router = Router::new().route("/", post(reject));
         tokio::spawn(crate::http::serve(

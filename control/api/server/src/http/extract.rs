@@ -14,17 +14,17 @@ use mesh_rpc::error::chain;
 use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 
-use super::body::BODY_MAX;
+use super::body::STACK_BODY_MAX;
 use crate::error::ApiError;
 
-/// A JSON request body.
+/// A JSON request body. The router has already applied the route's size limit.
 pub struct Json<T>(pub T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _state: &S) -> Result<Self, ApiError> {
-        let bytes = axum::body::to_bytes(request.into_body(), BODY_MAX)
+        let bytes = axum::body::to_bytes(request.into_body(), STACK_BODY_MAX)
             .await
             .map_err(|error| ApiError::BrokenBody { reason: chain(&error) })?;
         Ok(Self(decode(&bytes)?))
@@ -56,6 +56,22 @@ impl<S: Send + Sync> FromRequestParts<S> for Path {
 
     async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, ApiError> {
         RawPath::decode(&parts.extensions).map(Self)
+    }
+}
+
+/// Whether the client has the deployer role. The node that authenticates the client sets or removes the header.
+#[derive(Debug, Clone, Copy)]
+pub struct IsDeployer(pub bool);
+
+impl IsDeployer {
+    pub const HEADER: &str = "mesh-deployer";
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for IsDeployer {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, Infallible> {
+        Ok(Self(parts.headers.contains_key(Self::HEADER)))
     }
 }
 

@@ -3,10 +3,6 @@
 //! A client can resume a watch although the server keeps no change history. Each object records the log index of its
 //! last change, so the server knows which objects to send again. The `Synced` event lists the IDs of all watched
 //! objects, so the client can tell which ones were deleted.
-//!
-//! A task's `outdated` and `waits_for_node` flags depend on its service and its node. If a watch is limited to one
-//! service, that service's tasks are therefore sent again when its spec version changes, or when their node's state or
-//! availability changes. Such a watch also reports the service's `Obstacle`, and resends the service when it changes.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -15,7 +11,6 @@ use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::response::Response;
 use futures_util::StreamExt;
-use mesh_api::engine::service::{Obstacle, Service as WireService};
 use mesh_api::mesh::{Object, ObjectKind, WatchEvent};
 use mesh_convert::{network, node, service, task};
 use mesh_core::command::Refusal;
@@ -47,7 +42,7 @@ pub async fn watch(State(api): State<ClusterApi>, params: Params) -> Result<Resp
     let store = replicated.read().await?;
     let scope = Scope::read(&params, &store)?;
     let (lines, reader) = mpsc::channel(QUEUE_LENGTH);
-    let watcher = Watcher { replicated, scope, lines, outlook: Outlook::default() };
+    let watcher = Watcher { replicated, scope, lines };
     tokio::spawn(async move {
         tokio::select! {
             () = watcher.run(since) => {}
@@ -99,22 +94,13 @@ struct Watcher {
     replicated: Arc<dyn ReplicatedStore>,
     scope: Scope,
     lines: mpsc::Sender<Bytes>,
-    /// The watched service's outlook, as last sent to the client.
-    outlook: Outlook,
-}
-
-/// The fields of a service that depend on other objects.
-#[derive(Default, PartialEq)]
-struct Outlook {
-    obstacle: Option<Obstacle>,
-    eligible_nodes: Vec<String>,
 }
 
 /// The error returned when the client has disconnected.
 struct ClientDisconnected;
 
 impl Watcher {
-    async fn run(mut self, since: u64) {
+    async fn run(self, since: u64) {
         let lines = self.lines.clone();
         tokio::select! {
             // Stream changes to the client. Ignore the error, which only means that the client has disconnected.
@@ -123,7 +109,7 @@ impl Watcher {
         }
     }
 
-    async fn follow(&mut self, since: u64) -> Result<(), ClientDisconnected> {
+    async fn follow(&self, since: u64) -> Result<(), ClientDisconnected> {
         // Subscribe before reading the store, so that no change is missed.
         let mut store_events = self.replicated.events();
         let mut peers = self.replicated.follow_peers();
@@ -160,16 +146,12 @@ impl Watcher {
 
     /// Sends the objects that changed after `since`, followed by the IDs of all watched objects. Returns the store's
     /// index.
-    async fn send_snapshot(&mut self, since: u64) -> Result<u64, ClientDisconnected> {
+    async fn send_snapshot(&self, since: u64) -> Result<u64, ClientDisconnected> {
         let store = self.replicated.store();
         let index = store.index();
-        self.outlook = self.current_outlook(&store);
-        // Always send the watched service, even when resuming. Its outlook can change while its version stays the
-        // same.
-        let watched = self.scope.service.map(|id| id.to_string());
         let mut present = Vec::new();
         for (id, version, object) in self.objects(&store) {
-            if version > since || watched.as_ref() == Some(&id) {
+            if version > since {
                 self.send_event(&object(self, &store, index).with_more()).await?;
             }
             present.push(id);
@@ -202,7 +184,7 @@ impl Watcher {
                 (
                     found.id.to_string(),
                     found.meta.version,
-                    event_builder(move |watcher, store, index| put(index, watcher.service(found, store))),
+                    event_builder(move |_, store, index| put(index, service_object(found, store))),
                 )
             }));
         }
@@ -222,15 +204,12 @@ impl Watcher {
 
     /// Sends the events for the changes in one Raft log entry. Every event except the last has `more` set, so that
     /// clients can apply them together.
-    async fn send_changes(&mut self, index: u64, changes: &[Change]) -> Result<(), ClientDisconnected> {
+    async fn send_changes(&self, index: u64, changes: &[Change]) -> Result<(), ClientDisconnected> {
         let store = self.replicated.store();
-        let mut last = self.refresh_outlook(index, changes, &store);
-        for change in changes {
-            let affected_tasks = self.affected_tasks(index, change, &store);
-            for event in self.event(index, change, &store).into_iter().chain(affected_tasks) {
-                if let Some(before) = last.replace(event) {
-                    self.send_event(&before.with_more()).await?;
-                }
+        let mut last = None;
+        for event in changes.iter().filter_map(|change| self.event(index, change, &store)) {
+            if let Some(before) = last.replace(event) {
+                self.send_event(&before.with_more()).await?;
             }
         }
         match last {
@@ -239,39 +218,12 @@ impl Watcher {
         }
     }
 
-    /// Returns a watch event for each task of the watched service that `change` affects, so that the client receives
-    /// those tasks again.
-    ///
-    /// A task is affected if its service gets a new spec version, or if its node's state or availability changes.
-    /// Returns no events unless the watch is limited to one service.
-    fn affected_tasks(&self, index: u64, change: &Change, store: &Store) -> Vec<WatchEvent> {
-        let affected_tasks: Vec<_> = match change {
-            Change::Service(Delta { old: Some(old), new: Some(new) })
-                if old.spec_version != new.spec_version =>
-            {
-                store.service_tasks(new.id).collect()
-            }
-            Change::Node(Delta { old: Some(old), new: Some(new) })
-                if (old.status.state, old.spec.availability) != (new.status.state, new.spec.availability) =>
-            {
-                store.node_tasks(new.id).collect()
-            }
-            _ => return Vec::new(),
-        };
-        let service = self.scope.service.filter(|_| self.scope.has(ObjectKind::Task));
-        let watched = |found: &Task| Some(found.service) == service;
-        affected_tasks
-            .into_iter()
-            .filter(|found| watched(found))
-            .map(|found| task_event(index, found, store))
-            .collect()
-    }
-
     fn event(&self, index: u64, change: &Change, store: &Store) -> Option<WatchEvent> {
         let (kind, id, event) = match change {
             Change::Cluster(_)
             | Change::Secret(_)
             | Change::Config(_)
+            | Change::Revision(_)
             | Change::Certificate(_)
             | Change::VolumeSet(_)
             | Change::Volume(_) => return None,
@@ -287,7 +239,7 @@ impl Watcher {
             Change::Service(delta) => {
                 let id = either_version(delta)?.id;
                 self.scope.of_service(id).then_some(())?;
-                let event = delta.new.as_ref().map(|found| put(index, self.service(found, store)));
+                let event = delta.new.as_ref().map(|found| put(index, service_object(found, store)));
                 (ObjectKind::Service, id.to_string(), event)
             }
             Change::Task(delta) => {
@@ -299,52 +251,6 @@ impl Watcher {
         };
         let gone = WatchEvent::Delete { index, kind, id, more: false };
         self.scope.has(kind).then_some(event.unwrap_or(gone))
-    }
-
-    fn service(&self, found: &Service, store: &Store) -> Object {
-        Object::Service(Box::new(WireService {
-            obstacle: self.outlook.obstacle.clone(),
-            eligible_nodes: self.outlook.eligible_nodes.clone(),
-            ..service::show(found, store)
-        }))
-    }
-
-    fn watched_service<'a>(&self, store: &'a Store) -> Option<&'a Arc<Service>> {
-        store.service(self.scope.service.filter(|_| self.scope.has(ObjectKind::Service))?)
-    }
-
-    fn current_outlook(&self, store: &Store) -> Outlook {
-        self.watched_service(store).map_or_else(Outlook::default, |service| Outlook {
-            obstacle: service::show_obstacle(service, store),
-            eligible_nodes: store.eligible_nodes(service).iter().map(ToString::to_string).collect(),
-        })
-    }
-
-    /// Recomputes the watched service's [`Outlook`]. If it has changed, returns an event that resends the service.
-    fn refresh_outlook(&mut self, index: u64, changes: &[Change], store: &Store) -> Option<WatchEvent> {
-        let service = self.watched_service(store)?;
-        let is_global = service.spec.mode.is_global();
-        let follows_volumes = is_global && service.spec.task.node_volumes().next().is_some();
-        let is_own_task = |change: &Change| match change {
-            Change::Task(delta) => either_version(delta).is_some_and(|task| task.service == service.id),
-            _ => false,
-        };
-        let affects_eligibility = |change: &Change| match change {
-            Change::Service(delta) => either_version(delta).is_some_and(|found| found.id == service.id),
-            Change::Node(_) => is_global,
-            Change::Volume(_) | Change::VolumeSet(_) => follows_volumes,
-            _ => follows_volumes && is_own_task(change),
-        };
-        let has_changed = if changes.iter().any(affects_eligibility) {
-            let outlook = self.current_outlook(store);
-            std::mem::replace(&mut self.outlook, outlook) != self.outlook
-        } else if self.outlook.obstacle.is_some() || changes.iter().any(is_own_task) {
-            let obstacle = service::show_obstacle(service, store);
-            std::mem::replace(&mut self.outlook.obstacle, obstacle) != self.outlook.obstacle
-        } else {
-            false
-        };
-        has_changed.then(|| put(index, self.service(service, store)))
     }
 
     fn node(&self, found: &mesh_core::object::Node, store: &Store) -> Object {
@@ -367,23 +273,16 @@ fn network_object(found: &mesh_core::object::Network) -> Object {
     Object::Network(Box::new(network::show(found)))
 }
 
+fn service_object(found: &Service, store: &Store) -> Object {
+    Object::Service(Box::new(service::show(found, store)))
+}
+
 fn task_event(index: u64, found: &Task, store: &Store) -> WatchEvent {
-    let object = Object::Task(Box::new(task::show(found, store)));
-    let waits_for_node = store.waits_for_node_recovery(found)
-        || store.is_held_back(found)
-        || task::missing_address(found, store).is_some();
-    WatchEvent::Put {
-        index,
-        object,
-        outdated: store.is_outdated(found),
-        waits_for_node,
-        stopping: store.is_stopping(found),
-        more: false,
-    }
+    put(index, Object::Task(Box::new(task::show(found, store))))
 }
 
 fn put(index: u64, object: Object) -> WatchEvent {
-    WatchEvent::Put { index, object, outdated: false, waits_for_node: false, stopping: false, more: false }
+    WatchEvent::Put { index, object, more: false }
 }
 
 /// Returns a changed object in its new version, or in its old version if the object was deleted. This is meant for

@@ -4,6 +4,7 @@
 //! response. This happens before the request goes to the Docker Engine or to another node, so neither needs to know
 //! about users.
 
+mod deployer;
 mod redact;
 
 use axum::extract::Request;
@@ -15,11 +16,11 @@ use mesh_core::user::UserRole;
 use mesh_rpc::clock::now;
 use percent_encoding::percent_decode_str;
 
-use super::route::{Access, Disclosure, Endless, Route};
+use super::route::{Access, Disclosure, Endless, Route, Scope};
 use crate::cluster::{ClusterBackend, audit};
 use crate::error::ApiError;
 use crate::http::body::discard_body;
-use crate::http::extract::Params;
+use crate::http::extract::{IsDeployer, Params};
 use crate::http::next::Next;
 use crate::http::owner::Owner;
 use crate::http::shares::Shares;
@@ -43,6 +44,8 @@ pub struct Identity {
     pub access: Access,
     /// The user's name, or `None` for a client of a Unix socket.
     pub user: Option<Name>,
+    /// The stack of a deployer, whose rights come from [`Route::deployer`] instead of `access`.
+    pub stack: Option<String>,
 }
 
 impl Identity {
@@ -61,8 +64,8 @@ pub async fn authenticate(
     credential: Credential,
 ) -> Result<Identity, ApiError> {
     match credential {
-        Credential::ApiSocket => Ok(Identity { access: Access::Admin, user: None }),
-        Credential::DiscoverySocket => Ok(Identity { access: Access::Discovery, user: None }),
+        Credential::ApiSocket => Ok(Identity { access: Access::Admin, user: None, stack: None }),
+        Credential::DiscoverySocket => Ok(Identity { access: Access::Discovery, user: None, stack: None }),
         Credential::Certificate(fingerprint) => {
             certificate_access(&cluster.manager()?.read().await?, &fingerprint)
         }
@@ -81,11 +84,12 @@ pub fn certificate_access(store: &Store, fingerprint: &[u8; 32]) -> Result<Ident
             "the certificate of user {name} has expired; ask an admin for a new certificate"
         )));
     }
-    let access = match user.role {
-        UserRole::Viewer => Access::Viewer,
-        UserRole::Admin => Access::Admin,
+    let (access, stack) = match &user.role {
+        UserRole::Deployer(stack) => (Access::Discovery, Some(stack.clone())),
+        UserRole::Viewer => (Access::Viewer, None),
+        UserRole::Admin => (Access::Admin, None),
     };
-    Ok(Identity { access, user: Some(name.clone()) })
+    Ok(Identity { access, user: Some(name.clone()), stack })
 }
 
 /// Returns an error with status 403. Access checks do not use status 401, because it can make Docker's CLI prompt for a
@@ -105,7 +109,14 @@ pub async fn authorize(
     next: Next<'_>,
 ) -> Result<Response, ApiError> {
     let identity = authenticate(cluster, credential).await;
-    let identity = identity.and_then(|identity| check(identity.access, route, &request).map(|()| identity));
+    request.headers_mut().remove(IsDeployer::HEADER);
+    let identity = identity.and_then(|identity| {
+        match &identity.stack {
+            Some(stack) => deployer::admit(&cluster.manager()?.store(), stack, route, &mut request)?,
+            None => check(identity.access, route, &request)?,
+        }
+        Ok(identity)
+    });
     let identity = match identity {
         Ok(identity) => identity,
         Err(error) => {
@@ -115,7 +126,7 @@ pub async fn authorize(
     };
     let owner = identity.owner().or_else(|| request.extensions().get().cloned()).unwrap_or_default();
     owner.write_to(request.headers_mut());
-    let Identity { access, user } = identity;
+    let Identity { access, user, stack } = identity;
     let is_audited = route.audited.is_some();
     let is_logged =
         is_audited || !request.method().is_safe() || (user.is_some() && route.access == Access::Admin);
@@ -129,7 +140,9 @@ pub async fn authorize(
         tracing::info!(user, method = %request.method(), path = request.uri().path(), "API request");
     }
     let serving = audit::serve_as(cluster, &user, is_audited, request, next);
-    if access == Access::Admin || route.disclosure == Disclosure::Verbatim {
+    let is_own = stack.is_some()
+        && matches!(route.deployer, Some(Scope::OwnStack | Scope::OwnService | Scope::OwnTask));
+    if access == Access::Admin || is_own || route.disclosure == Disclosure::Verbatim {
         return Ok(serving.await);
     }
     let permit = if route.endless == Endless::Never { Some(permits.take(&owner).await) } else { None };

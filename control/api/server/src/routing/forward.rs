@@ -4,13 +4,14 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{self, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use mesh_api::engine::ErrorCode;
 use mesh_core::version::{NeedsUpgrade, VersionRange};
 use mesh_manager::forward::{API_PREFIX, ForwardError, Forwarded, LeaderClient, TrafficClass};
 
 use super::route::Route;
 use super::state::Api;
 use crate::error::ApiError;
-use crate::http::body::read_for_forwarding;
+use crate::http::body::read_up_to;
 
 /// Forwards a request to the leader and returns the response. Retries once if the connection breaks before the leader
 /// responds and `Route::is_repeatable` allows a retry.
@@ -27,7 +28,7 @@ pub async fn to_leader(api: Api, route: &Route, request: Request) -> Result<Resp
         return forward(request).await.map_err(|error| refused(&error, safe));
     }
     let (parts, body) = request.into_parts();
-    let body = read_for_forwarding(body).await?;
+    let body = read_up_to(body, route.body_max).await?;
     check_version(&api, route, &body).await?;
     let attempt = || forward(Request::from_parts(parts.clone(), Body::from(body.clone())));
     let response = match attempt().await {
@@ -111,7 +112,8 @@ pub fn refused(error: &ForwardError, safe: bool) -> ApiError {
         }
         other => other.to_string(),
     };
-    ApiError::Cluster { message, retry: true }
+    let code = matches!(error, ForwardError::NoLeader).then_some(ErrorCode::NoLeader);
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
 }
 
 /// Returns an error if `response` shows that the leader refused to authorize this manager. In that case, the leader has

@@ -9,6 +9,7 @@ use mesh_core::store::Store;
 
 use super::state::Api;
 use crate::docker::engine::EngineRule;
+use crate::http::body::{BODY_MAX, STACK_BODY_MAX};
 use crate::http::extract::Params;
 
 /// An axum handler whose type has been erased.
@@ -96,6 +97,21 @@ pub enum Access {
     Admin,
 }
 
+/// The condition under which a deployer may call a route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// The route reveals nothing that the discovery socket does not.
+    Public,
+    /// The route is a list, which gets a filter for the deployer's stack.
+    Filtered,
+    /// The path names the deployer's stack.
+    OwnStack,
+    /// The path names one of that stack's services.
+    OwnService,
+    /// The path names one of that stack's tasks.
+    OwnTask,
+}
+
 /// A route's setting for whether responses to non-admin clients are redacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Disclosure {
@@ -121,6 +137,10 @@ pub struct Route {
     pub endless: Endless,
     /// The lowest access level that may call the route.
     pub access: Access,
+    /// `None` if deployers may not call the route.
+    pub deployer: Option<Scope>,
+    /// Maximum size of a buffered request body, in bytes.
+    pub body_max: usize,
     pub disclosure: Disclosure,
     /// Whether the handler reads the request body as a stream. `http/body.rs` buffers all other bodies.
     pub streams_body: bool,
@@ -164,6 +184,8 @@ impl Route {
             engine,
             endless,
             access: Access::Admin,
+            deployer: None,
+            body_max: BODY_MAX,
             disclosure: Disclosure::Redacted,
             streams_body: false,
             is_tunnel: false,
@@ -189,6 +211,15 @@ impl Route {
     /// other than admins, unless the route is `verbatim`.
     pub fn open_to(self, access: Access) -> Self {
         Self { access, ..self }
+    }
+
+    pub fn deployer(self, scope: Scope) -> Self {
+        Self { deployer: Some(scope), ..self }
+    }
+
+    /// Lets the request body hold a whole stack.
+    pub fn takes_stack(self) -> Self {
+        Self { body_max: STACK_BODY_MAX, ..self }
     }
 
     /// Turns off redaction, for a response that is not JSON or never contains a confidential value.

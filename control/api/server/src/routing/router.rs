@@ -77,8 +77,11 @@ async fn serve_client(
     let route = find_route(&mut request);
     // The stages are listed from last to first.
     let next = Next::new(|request| dispatch(api.clone(), route, request));
-    let next =
-        if route.streams_body { next } else { Next::new(|request| read_body(large_bodies, request, next)) };
+    let next = if route.streams_body {
+        next
+    } else {
+        Next::new(|request| read_body(large_bodies, route.body_max, request, next))
+    };
     let next = Next::new(|request| pass_to_engine(&api.node.docker, route.engine, request, next));
     let next = Next::new(|request| data_access::serve(api, tunnels, route, request, next));
     let next = Next::new(|request| limit_streams(streams, route, request, next));
@@ -98,7 +101,7 @@ async fn serve_manager(State(state): State<Arc<RouterState>>, mut request: Reque
     let next = if route.streams_body {
         next
     } else {
-        Next::new(|request| read_body(&state.large_bodies, request, next))
+        Next::new(|request| read_body(&state.large_bodies, route.body_max, request, next))
     };
     audit::with_caller(request, next).await
 }

@@ -1,6 +1,6 @@
 //! The route table. For every endpoint, it lists the method, the path, the handler and which node handles the request.
 //!
-//! Only admins may call a route, unless its entry has [`Route::open_to`].
+//! Only admins may call a route, unless its entry has [`Route::open_to`] or [`Route::deployer`].
 //!
 //! `docs/reference/api.md` is generated from this table. If a route is not part of Docker's API, its handler needs a
 //! doc comment in the format that `tests/structure/reference/api.rs` describes.
@@ -14,6 +14,7 @@ use super::exec_relay;
 use super::route::Access::{Discovery, Viewer};
 use super::route::Endless::{self, Always};
 use super::route::Route;
+use super::route::Scope::{Filtered, OwnService, OwnStack, OwnTask, Public};
 use super::route::ServedBy::{Engine, Leader, TaskNode, ThisNode};
 use super::route::TaskOperation::{AnyState, Exec, Inspect, Remove, Running, Stop, Wait};
 use crate::admin::{backup, certificates, swarm, upgrade, users};
@@ -22,11 +23,12 @@ use crate::docker::engine::EngineRule::{
     AddVersions, CreateContainer, IfExec, IfLocalDriver, IfNetwork, IfPull, ListNetworks, Never,
     PruneContainers, PruneNetworks,
 };
-use crate::docker::objects::{nodes, secrets_and_configs, services, stack_plan, tasks};
+use crate::docker::objects::{nodes, secrets_and_configs, services, stack_images, stacks, tasks};
 use crate::docker::standalone::{attach, handlers as standalone};
 use crate::docker::{disk_usage, events, images, networks, prune, registries, system, unsupported, volumes};
 use crate::observe::{
-    capture, diagnostics, dns, explain, flows, metrics, paths, policy, routes, status, traffic, usage, watch,
+    capture, diagnostics, dns, explain, flows, metrics, paths, policy, rollout, routes, status, traffic,
+    usage, watch,
 };
 
 const GET: Method = Method::GET;
@@ -42,27 +44,30 @@ const STREAM: Endless = Endless::ByDefault("stream");
 /// All routes. The first match wins.
 #[rustfmt::skip]
 pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
-    Route::new(GET, "/_ping", system::ping, ThisNode).engine(AddVersions).open_to(Discovery).verbatim(),
-    Route::new(GET, "/version", system::version, ThisNode).open_to(Discovery).verbatim(),
+    Route::new(GET, "/_ping", system::ping, ThisNode).engine(AddVersions).open_to(Discovery).verbatim()
+        .deployer(Public),
+    Route::new(GET, "/version", system::version, ThisNode).open_to(Discovery).verbatim().deployer(Public),
     Route::new(GET, "/info", system::info, ThisNode).open_to(Discovery),
     // Every manager reports events from its own copy of the cluster state, so the event stream survives a leader
     // change.
     Route::new(GET, "/events", events::events, ThisNode).endless(Always).open_to(Discovery),
     Route::new(GET, "/metrics", metrics::metrics, ThisNode).open_to(Viewer).verbatim(),
 
-    Route::new(GET, "/services", services::list, Leader).open_to(Discovery),
+    Route::new(GET, "/services", services::list, Leader).open_to(Discovery).deployer(Filtered),
     Route::new(POST, "/services/create", services::create, Leader)
         .repeatable_if(services::has_name)
         .versioned(services::encode_spec),
-    Route::new(GET, "/services/{id}", services::inspect, Leader).open_to(Discovery),
+    Route::new(GET, "/services/{id}", services::inspect, Leader).open_to(Discovery).deployer(OwnService),
     Route::new(DELETE, "/services/{id}", services::remove, Leader),
     Route::new(POST, "/services/{id}/update", services::update, Leader).versioned(services::encode_spec),
-    Route::new(GET, "/services/{id}/logs", service_logs::of_service, Leader).endless(FOLLOW).open_to(Viewer).verbatim(),
-    Route::new(GET, "/tasks", tasks::list, Leader).open_to(Discovery),
-    Route::new(GET, "/tasks/{id}", tasks::inspect, Leader).open_to(Discovery),
-    Route::new(GET, "/tasks/{id}/logs", service_logs::of_task, Leader).endless(FOLLOW).open_to(Viewer).verbatim(),
+    Route::new(GET, "/services/{id}/logs", service_logs::of_service, Leader).endless(FOLLOW).open_to(Viewer).verbatim()
+        .deployer(OwnService),
+    Route::new(GET, "/tasks", tasks::list, Leader).open_to(Discovery).deployer(Filtered),
+    Route::new(GET, "/tasks/{id}", tasks::inspect, Leader).open_to(Discovery).deployer(OwnTask),
+    Route::new(GET, "/tasks/{id}/logs", service_logs::of_task, Leader).endless(FOLLOW).open_to(Viewer).verbatim()
+        .deployer(OwnTask),
 
-    Route::new(GET, "/nodes", nodes::list, Leader).open_to(Discovery),
+    Route::new(GET, "/nodes", nodes::list, Leader).open_to(Discovery).deployer(Public),
     Route::new(GET, "/nodes/{id}", nodes::inspect, Leader).open_to(Discovery),
     Route::new(DELETE, "/nodes/{id}", nodes::remove, Leader),
     Route::new(POST, "/nodes/{id}/update", nodes::update, Leader),
@@ -86,7 +91,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(DELETE, "/configs/{id}", secrets_and_configs::remove::<ConfigKind>, Leader),
     Route::new(POST, "/configs/{id}/update", secrets_and_configs::update::<ConfigKind>, Leader),
 
-    Route::new(GET, "/networks", networks::list, Leader).engine(ListNetworks).open_to(Discovery),
+    Route::new(GET, "/networks", networks::list, Leader).engine(ListNetworks).open_to(Discovery).deployer(Public),
     Route::new(POST, "/networks/create", networks::create, Leader).engine(IfLocalDriver)
         .versioned(networks::encode_spec),
     Route::new(POST, "/networks/prune", prune::networks, Leader).engine(PruneNetworks),
@@ -187,7 +192,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/mesh/v1/map/history", traffic::history, Leader).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/usage", usage::of_cluster, Leader).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/digest", status::digest, Leader),
-    Route::new(GET, "/mesh/v1/convergence", status::convergence, Leader),
+    Route::new(GET, "/mesh/v1/convergence", status::convergence, Leader).deployer(Public),
     Route::new(GET, "/mesh/v1/upgrade", upgrade::status, Leader).open_to(Viewer).verbatim(),
     Route::new(POST, "/mesh/v1/upgrade/finalize", upgrade::finalize, Leader),
     Route::new(POST, "/mesh/v1/backup", backup::create, ThisNode).audited("backup", "cluster"),
@@ -204,10 +209,17 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(PUT, "/mesh/v1/volumes/{name}/archive", volumes::cluster::restore, Leader).streams_body()
         .audited("restore", "volume"),
     Route::new(POST, "/mesh/v1/networks/{id}/attachable", networks::attachable, Leader),
-    Route::new(POST, "/mesh/v1/stacks/plan", stack_plan::plan, Leader),
-    Route::new(POST, "/mesh/v1/stacks/{name}/rollback", stack_plan::rollback, Leader),
+    Route::new(GET, "/mesh/v1/stacks/{name}", rollout::of_stack, Leader).endless(FOLLOW).open_to(Viewer).deployer(OwnStack),
+    Route::new(POST, "/mesh/v1/stacks/{name}/plan", stacks::plan, Leader).takes_stack().deployer(OwnStack),
+    // A repeated deployment could run a failed job again, and a repeated rollback would go further back.
+    Route::new(POST, "/mesh/v1/stacks/{name}/deploy", stacks::deploy, Leader).takes_stack().deployer(OwnStack)
+        .repeatable_if(|_| false),
+    Route::new(POST, "/mesh/v1/stacks/{name}/rollback", stacks::rollback, Leader).deployer(OwnStack)
+        .repeatable_if(|_| false),
+    Route::new(GET, "/mesh/v1/stacks/{name}/images", stack_images::list, Leader).deployer(OwnStack),
+    Route::new(POST, "/mesh/v1/stacks/{name}/images", stack_images::upload, Leader).streams_body().deployer(OwnStack),
     Route::new(GET, "/mesh/v1/stacks/{name}/logs", service_logs::of_stack, Leader).endless(FOLLOW)
-        .open_to(Viewer).verbatim(),
+        .open_to(Viewer).verbatim().deployer(OwnStack),
     Route::new(POST, "/mesh/v1/containers/{id}/port-forward", port_forward::open, TaskNode(Running)).engine(Never)
         .tunnel().endless(Always).audited("port-forward", "container"),
     Route::new(POST, "/mesh/v1/containers/{id}/debug", debug::create, TaskNode(Running)).engine(Never)
@@ -215,7 +227,10 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(POST, "/mesh/v1/containers/{id}/debug-image", debug::send_image, Leader).endless(Always),
     Route::new(GET, "/mesh/v1/watch", watch::watch, Leader).endless(Always).open_to(Viewer),
     Route::new(POST, "/mesh/v1/services/{id}/rebalance", services::rebalance, Leader),
-    Route::new(POST, "/mesh/v1/services/{id}/run", services::run, Leader).repeatable_if(|_| false),
+    Route::new(POST, "/mesh/v1/services/{id}/run", services::run, Leader).repeatable_if(|_| false).deployer(OwnService),
+    Route::new(POST, "/mesh/v1/services/{id}/promote", services::promote, Leader).deployer(OwnService),
+    Route::new(GET, "/mesh/v1/services/{id}/rollout", rollout::of_service, Leader).endless(FOLLOW).open_to(Viewer)
+        .deployer(OwnService),
     Route::new(GET, "/mesh/v1/users", users::list, Leader),
     // Never retry this request. If the first attempt succeeded, a retry could not return the issued certificate.
     Route::new(POST, "/mesh/v1/users", users::add, Leader).repeatable_if(|_| false),

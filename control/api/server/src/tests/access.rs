@@ -36,7 +36,8 @@ const VIEWER: &str = "/metrics /swarm /secrets /secrets/{id} /configs /configs/{
     /images/json /images/{*name}/json /services/{id}/logs /tasks/{id}/logs /containers/{id}/logs /mesh/v1/certificates \
     /containers/{id}/stats /mesh/v1/vips /mesh/v1/counters /mesh/v1/flows /mesh/v1/cluster/flows /mesh/v1/upgrade \
     /mesh/v1/volumes /mesh/v1/watch /mesh/v1/policy /mesh/v1/routes /mesh/v1/map /mesh/v1/map/history /mesh/v1/explain \
-    /mesh/v1/cluster/diagnostics /mesh/v1/usage /mesh/v1/paths /mesh/v1/stacks/{name}/logs";
+    /mesh/v1/cluster/diagnostics /mesh/v1/usage /mesh/v1/paths /mesh/v1/stacks/{name}/logs /mesh/v1/stacks/{name} \
+    /mesh/v1/services/{id}/rollout";
 
 /// Substrings that reveal a leak of confidential data from [`cluster`]: the test password, its Base64 encoding, and the
 /// markers of join tokens, unlock keys and private keys.
@@ -132,6 +133,22 @@ async fn viewer_is_read_only_and_sees_no_confidential_values() {
     let (addr, viewer) = (listen(&client).await, TestUser::add(&client, "ann", "viewer").await);
     walk(&client, &[DISCOVERY, VIEWER], async |call| viewer.send(addr, request(call, "{}")).await.unwrap())
         .await;
+}
+
+/// The objects of [`cluster`] are not in the deployer's stack.
+#[tokio::test]
+async fn deployer_is_denied_every_route_outside_its_stack() {
+    let client = cluster().await;
+    let (addr, deployer) = (listen(&client).await, TestUser::add(&client, "ci", "deployer").await);
+    let send = async |call: &str| deployer.send(addr, request(call, "{}")).await.unwrap();
+    walk(&client, &["/_ping /version /nodes /networks /services /tasks /mesh/v1/convergence"], &send).await;
+    for list in ["/services", "/tasks", "/services?filters=%7B%7D&filters=%7B%7D"] {
+        assert_eq!(text(send(&format!("GET {list}")).await).await, "[]");
+    }
+    let writes =
+        ROUTES.iter().filter(|it| it.deployer.is_some() && it.method != Some(axum::http::Method::GET));
+    let verbs: Vec<_> = writes.filter_map(|it| it.path.rsplit('/').next()).collect();
+    assert_eq!(verbs, ["plan", "deploy", "rollback", "images", "run", "promote"]);
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Tests of the streaming endpoints: watch, flows and DNS queries.
 
 use mesh_agent::samples;
-use mesh_api::mesh::{Object, ObjectKind, WatchEvent};
+use mesh_api::mesh::{Object, ObjectKind, Rollout, WatchEvent};
 use mesh_convert::peers::Peers;
 use mesh_core::object::{Node, NodeState, Task, TaskState};
 use mesh_core::store::{Transaction, Write};
@@ -157,16 +157,8 @@ async fn stream_of_flow_records_ends_unless_follow_option_is_set() {
     assert!(flows.next_line().await.is_none());
 }
 
-/// Returns the task ID and the `outdated` flag of a task event, or `None` for other events.
-fn task(event: WatchEvent) -> Option<(String, bool)> {
-    match event {
-        WatchEvent::Put { object: Object::Task(task), outdated, .. } => Some((task.id, outdated)),
-        _ => None,
-    }
-}
-
 #[tokio::test]
-async fn watch_marks_tasks_outdated_after_service_update() {
+async fn rollout_omits_outdated_tasks_after_service_update() {
     let client = Client::manager();
     client.post("/services/create", WEB).await;
     let service = client.replicated.store().service_by_name("web").unwrap().clone();
@@ -178,34 +170,24 @@ async fn watch_marks_tasks_outdated_after_service_update() {
         host_ports: Vec::new(),
         ..samples::task(1, 1)
     };
-    let id = made.id.to_string();
     let create = Transaction { at: Timestamp::ZERO, writes: vec![Write::create(made.into())] };
     client.replicated.apply(&create).unwrap();
 
-    let mut lines = Lines::open(&client, "/mesh/v1/watch?kinds=service,task&service=web").await;
-    let (events, ..) = lines.read_snapshot().await;
-    assert_eq!(events.into_iter().filter_map(task).collect::<Vec<_>>(), [(id.clone(), false)]);
+    let mut lines = Lines::open(&client, "/mesh/v1/services/web/rollout?follow=1").await;
+    assert_eq!(lines.next::<Rollout>().await.unwrap().replicas.len(), 1);
 
     let shown = client.get("/services/web").await;
     let mut spec = shown["Spec"].clone();
     spec["TaskTemplate"]["ForceUpdate"] = 1.into();
     let path = format!("/services/web/update?version={}", shown["Version"]["Index"]);
     client.post(&path, &spec.to_string()).await;
-    let service: WatchEvent = lines.next().await.expect("expected a service event");
-    assert!(matches!(&service, WatchEvent::Put { object: Object::Service(_), .. }));
-    let outdated: WatchEvent = lines.next().await.expect("expected a task event");
-    assert_eq!(
-        [service.has_more(), outdated.has_more()],
-        [true, false],
-        "both events should belong to one change"
-    );
-    assert_eq!(task(outdated), Some((id, true)));
+    while !lines.next::<Rollout>().await.unwrap().replicas.is_empty() {}
     let current = client.get("/tasks?filters=%7B%22_up-to-date%22%3A%5B%22true%22%5D%7D").await;
     assert_eq!(current.as_array().map(Vec::len), Some(0), "{current}");
 }
 
 #[tokio::test]
-async fn watchers_are_notified_when_task_starts_or_stops_waiting_for_its_node() {
+async fn rollout_does_not_count_task_that_waits_for_its_node() {
     let client = Client::manager();
     let mounts = r#"{"Image":"mesh/whoami:1","Mounts":[{"Type":"volume","Source":"data","Target":"/data"}]}"#;
     client.post("/services/create", &WEB.replace(r#"{"Image":"mesh/whoami:1"}"#, mounts)).await;
@@ -227,19 +209,13 @@ async fn watchers_are_notified_when_task_starts_or_stops_waiting_for_its_node() 
     client.replicated.apply(&recorded).unwrap();
     let create = Transaction { at: Timestamp::ZERO, writes: vec![Write::create(made.into())] };
     client.replicated.apply(&create).unwrap();
-    let mut lines = Lines::open(&client, "/mesh/v1/watch?kinds=service,task&service=web").await;
-    lines.read_snapshot().await;
     for (state, waits) in [(NodeState::Down, true), (NodeState::Ready, false)] {
         let mut changed = Node::clone(client.replicated.store().node(node).unwrap());
         changed.status.state = state;
         let update = Transaction { at: Timestamp::ZERO, writes: vec![Write::update(changed.into())] };
         client.replicated.apply(&update).unwrap();
-        let reported = match lines.next().await {
-            Some(WatchEvent::Put { object: Object::Task(task), waits_for_node, .. }) => {
-                (waits_for_node, !task.status.err.is_empty())
-            }
-            other => panic!("{other:?}"),
-        };
+        let (is_counted, error) = first_replica(&client).await;
+        let reported = (!is_counted, !error.is_empty());
         assert_eq!(reported, (waits, waits), "{state:?}");
     }
 }
@@ -256,13 +232,15 @@ async fn running_task_waits_for_the_address_of_its_first_port_or_route() {
         let mut task = samples::task(1, 1);
         task.status.state = TaskState::Running;
         client.add_task(task);
-        let mut lines = Lines::open(&client, "/mesh/v1/watch?kinds=task&service=web").await;
-        match lines.next().await {
-            Some(WatchEvent::Put { object: Object::Task(task), waits_for_node, .. }) => {
-                assert_eq!(waits_for_node, network.is_some(), "{setting}");
-                assert!(task.status.err.contains(network.unwrap_or_default()), "{}", task.status.err);
-            }
-            other => panic!("{other:?}"),
-        }
+        let (is_counted, error) = first_replica(&client).await;
+        assert_eq!(is_counted, network.is_none(), "{setting}");
+        assert!(error.contains(network.unwrap_or_default()), "{error}");
     }
+}
+
+/// Returns whether the only task of `web` counts as running, and its error.
+async fn first_replica(client: &Client) -> (bool, String) {
+    let mut rollout: Rollout =
+        Lines::open(client, "/mesh/v1/services/web/rollout").await.next().await.unwrap();
+    (rollout.progress[0].contains(": 1 out of"), rollout.replicas.remove(0).error)
 }

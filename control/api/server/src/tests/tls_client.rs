@@ -43,8 +43,10 @@ pub struct TestUser {
 
 impl TestUser {
     pub async fn add(client: &Client, name: &str, role: &str) -> Self {
+        let stack = (role == "deployer").then_some("shop");
         let request = CertificateRequest::create().unwrap();
-        let body = json!({"Name": name, "Role": role, "CertificateRequest": request.request_pem});
+        let body =
+            json!({"Name": name, "Role": role, "Stack": stack, "CertificateRequest": request.request_pem});
         let created = client.post("/mesh/v1/users", &body.to_string()).await;
         let [root, certificate] =
             ["RootCertificate", "Certificate"].map(|field| created[field].as_str().unwrap().to_owned());

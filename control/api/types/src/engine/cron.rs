@@ -33,6 +33,7 @@ pub struct EndedRun {
     pub ended_at: String,
     /// The reason for the failure, or `None` if the run succeeded.
     pub error: Option<String>,
+    pub cause: Option<super::task::TaskCause>,
     /// A task of the run that did not complete.
     #[serde(rename = "TaskID")]
     pub task_id: Option<String>,

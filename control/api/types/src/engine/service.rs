@@ -46,18 +46,27 @@ pub struct Service {
     /// extension to the Docker API.
     #[serde(skip_serializing_if = "blank")]
     pub rebalance: Option<Rebalance>,
-    /// The reason why the service does not converge. This field is an extension to the Docker API. A watch of a single
-    /// service reports any kind of reason, `GET /services/ID` reports only `Dependency`, and lists need
-    /// `obstacles=true`.
+    /// The reason why the service does not converge. This field is an extension to the Docker API.
+    /// `GET /services/ID` reports only `Dependency`, and lists need `obstacles=true`.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "known_obstacle")]
     pub obstacle: Option<Obstacle>,
-    /// The IDs of the nodes on which a global service or job may start a task. Set only in a watch of one service.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub eligible_nodes: Vec<String>,
+    /// The digest of the image that new tasks run, if it is pinned. Docker does not have this field.
+    #[serde(skip_serializing_if = "blank")]
+    pub image_digest: String,
     /// The highest version of the service's tasks that had to be killed, or 0 if there are none. This field is an
     /// extension to the Docker API. Only `GET /services/ID` and lists with `status=true` report it.
     #[serde(skip_serializing_if = "blank")]
     pub last_kill_index: u64,
+}
+
+impl Service {
+    /// Returns the image that new tasks run, with its digest if it is pinned.
+    pub fn pinned_image(&self) -> String {
+        match self.spec.image() {
+            image if image.contains('@') || self.image_digest.is_empty() => image.to_owned(),
+            name => format!("{name}@{}", self.image_digest),
+        }
+    }
 }
 
 /// A reason why a service cannot reach its desired state.
@@ -82,6 +91,8 @@ pub enum Obstacle {
         #[serde(rename = "TaskID")]
         task_id: String,
         error: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<super::task::TaskCause>,
     },
     /// The service is global, and no node can run its tasks.
     NoEligibleNode,
@@ -146,6 +157,9 @@ pub struct UpdateStatus {
     /// Whether the canary analysis has taken the new version out of the traffic. Docker does not have this field.
     #[serde(skip_serializing_if = "blank")]
     pub canary_withdrawn: bool,
+    /// The reason why a canary waits for the user, which Docker shows as `paused`. Docker does not have this field.
+    #[serde(skip_serializing_if = "blank")]
+    pub reason: Option<crate::mesh::RolloutReason>,
 }
 
 /// The user-defined configuration of a service.
@@ -170,6 +184,10 @@ pub struct ServiceSpec {
 }
 
 impl ServiceSpec {
+    pub fn image(&self) -> &str {
+        self.task_template.container_spec.as_ref().map_or("", |container| &container.image)
+    }
+
     /// Returns whether the service publishes `port` only on 127.0.0.1.
     pub fn is_loopback_only(&self, port: &PortConfig) -> bool {
         let labels = crate::label::Parsed::<crate::label::ServiceValues>::from(self.labels.clone());

@@ -70,9 +70,27 @@ pub struct TaskStatus {
     pub message: String,
     #[serde(skip_serializing_if = "blank")]
     pub err: String,
+    /// The kind of `err`, if it is known. Docker does not have this field.
+    #[serde(skip_serializing_if = "blank")]
+    pub cause: Option<TaskCause>,
     #[serde(skip_serializing_if = "blank")]
     pub container_status: Option<ContainerStatus>,
     pub port_status: PortStatus,
+}
+
+/// The kind of a task's error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TaskCause {
+    Downloading,
+    /// The managers cannot place the task, let it wait, or have given up on it.
+    Orchestration,
+    Exited,
+    /// The error quotes the output of the health check.
+    Unhealthy,
+    Killed,
+    /// A cause of a newer daemon.
+    #[serde(other)]
+    Unknown,
 }
 
 /// The status of a task's container.

@@ -4,27 +4,45 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::{Rollout, RolloutReason, RolloutState};
 use crate::blank;
 use crate::engine::content::{Base64, ContentSpec};
 use crate::engine::network::NetworkCreate;
 use crate::engine::service::ServiceSpec;
 
-/// The objects of a stack, for `POST /mesh/v1/stacks/plan`.
+/// The objects of a stack, for its plan or deployment.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct StackRequest {
     /// The networks to create, in the request format of `POST /networks/create`.
     pub networks: Vec<NetworkCreate>,
-    /// Names or IDs of the services to remove.
-    pub removed_services: Vec<String>,
+    /// The new value of `Attachable` for existing networks, by name.
+    pub attachable: BTreeMap<String, bool>,
+    /// The volumes whose files several tasks share, in addition to those that several services mount.
+    pub shared_volumes: Vec<String>,
+    /// The git commit of the files, for the history.
+    pub commit: String,
+    /// A `StackOptions`.
+    pub options: StackOptions,
     /// The secrets with their data. If a secret exists with different data, a new version is planned.
     pub secrets: Vec<ContentSpec>,
     /// The configs with their data. If a config exists with different data, a new version is planned.
     pub configs: Vec<ContentSpec>,
-    /// The services to create or update. They refer to secrets and configs by name only.
+    /// The services to create or update. They refer to secrets and configs by name only, and follow their
+    /// dependencies. A replicated service without a number of replicas keeps its scale.
     pub services: Vec<ServiceSpec>,
     /// The settings for each service's image, by service name.
     pub images: BTreeMap<String, ImageLookup>,
+}
+
+/// The settings of a deployment or rollback.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StackOptions {
+    /// Whether to remove the stack's services that the revision does not have.
+    pub prune: bool,
+    /// Whether the change may remove restrictions of access.
+    pub confirm_opening: bool,
 }
 
 /// The settings for the image of a service in a stack.
@@ -33,16 +51,17 @@ pub struct StackRequest {
 pub struct ImageLookup {
     /// Whether to pin the image's tag to a digest.
     pub resolve: bool,
+    /// Whether to give up the service's digest even if the image's name is unchanged.
+    pub refresh: bool,
     /// Registry credentials in the format of the `X-Registry-Auth` header. Without them, the service keeps its own.
     pub registry_auth: Option<Base64>,
 }
 
-/// The result of checking a stack. Each list has the same order as in the request.
+/// The result of a deployment or rollback, or of its plan. Each list has the same order as in the request.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct StackPlan {
-    /// The first object that the cluster would reject. If this is set, the plan's lists of secrets, configs and
-    /// services are incomplete.
+    /// The first object that the cluster would reject. If this is set, nothing has changed.
     #[serde(skip_serializing_if = "blank")]
     pub problem: Option<StackProblem>,
     /// The version of each secret that the services would use.
@@ -51,37 +70,74 @@ pub struct StackPlan {
     pub configs: Vec<PlannedContent>,
     /// The state of each service before and after the deployment.
     pub services: Vec<PlannedService>,
-    /// The names of the stack's old secrets that no task or rollback needs after the deployment.
-    pub obsolete_secrets: Vec<String>,
-    /// The names of the stack's old configs that no task or rollback needs after the deployment.
-    pub obsolete_configs: Vec<String>,
-    /// Warnings about images that could not be pinned reliably.
+    /// The pruned services, and the secrets and configs that no revision needs any more, each as `KIND NAME`.
+    pub removed: Vec<String>,
+    /// Messages for the user.
     pub warnings: Vec<String>,
-    /// The value for the `deployment` parameter of the requests that create and update the services. It groups them for
-    /// a rollback of the stack.
-    pub deployment: u64,
+    /// The number of the stack's current revision after the change.
+    pub revision: u32,
+    /// The revision that a rollback has restored.
+    pub restores: Option<u32>,
+    /// Whether nothing changes.
+    pub is_unchanged: bool,
 }
 
-/// The result of the rollback of a stack.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The status of a stack's current revision, and its history.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct StackRolledBack {
-    /// The IDs of the services that return to their previous specs.
-    pub services: Vec<String>,
-    /// Messages about the services that stay as they are, and about the network policy that is kept.
-    pub warnings: Vec<String>,
+pub struct StackStatus {
+    /// The `RolloutState` of the current revision. It is `Failed` only once the other services have settled.
+    pub state: RolloutState,
+    /// The `RolloutReason` of the first service that has this state.
+    pub reason: Option<RolloutReason>,
+    /// One `Rollout` for each service of the current revision.
+    pub services: Vec<Rollout>,
+    /// The kept revisions, oldest first. Empty if the stack does not exist, or only Docker's CLI has deployed it.
+    pub revisions: Vec<StackRevision>,
+    /// The URLs and published ports of the services.
+    pub addresses: Vec<String>,
+    /// Whether the client has the deployer role.
+    pub is_deployer: bool,
+}
+
+/// One deployment or rollback.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StackRevision {
+    /// Counts from 1.
+    pub number: u32,
+    /// The time in RFC 3339 format.
+    pub created_at: String,
+    /// The user's name, or `uid:N` for a client of the Unix socket. Empty for services from Docker's CLI.
+    pub user: String,
+    /// The git commit, if it is known.
+    pub commit: String,
+    /// The revision that this one has restored, if it is a rollback.
+    pub restores: Option<u32>,
+    /// The revision that a rollback from this one restores by default.
+    pub parent: Option<u32>,
+    /// Whether the revision had failed, or had not proved itself, when the next one replaced it.
+    pub was_abandoned: bool,
+    /// The images, with their digests.
+    pub images: Vec<String>,
+    /// The names of the secrets.
+    pub secret_names: Vec<String>,
+    /// The names of the configs.
+    pub config_names: Vec<String>,
 }
 
 /// An object of a stack that the cluster would reject.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct StackProblem {
-    /// The object type: `network`, `secret`, `config` or `service`.
+    /// The object type: `network`, `secret`, `config`, `service` or `stack`.
     pub kind: String,
     /// The object's name.
     pub name: String,
     /// The error message that the API would return if the object were deployed.
     pub message: String,
+    /// The volume whose scope the object conflicts with, if any.
+    pub volume: Option<String>,
 }
 
 /// The version of a secret or config that has the requested data.
@@ -107,19 +163,15 @@ pub struct PlannedService {
     /// The current spec, if the service exists.
     #[serde(skip_serializing_if = "blank")]
     pub current: Option<ServiceSpec>,
-    /// The effect of the deployment on an existing service.
+    /// The effect of the deployment on the service.
     pub effect: ServiceEffect,
-    /// Whether the service is a failed job that applying the new spec would not rerun.
-    pub is_failed_job: bool,
-    /// One message for each network policy label that the request omits and the service keeps.
-    #[serde(skip_serializing_if = "blank")]
-    pub kept_policy: Vec<String>,
 }
 
-/// The effect of a deployment on an existing service: `Unchanged`, `KeepsTasks`, `ReplacesTasks`, `RunsJob`,
-/// `RestartsTasks` or `ContinuesUpdate`.
+/// The effect of a deployment on a service: `Created`, `Unchanged`, `KeepsTasks`, `ReplacesTasks`, `RunsJob`,
+/// `RetriesJob`, `RestartsTasks` or `ContinuesUpdate`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServiceEffect {
+    Created,
     /// The service needs no update.
     Unchanged,
     /// The service changes without a rolling update.
@@ -129,6 +181,8 @@ pub enum ServiceEffect {
     ReplacesTasks,
     /// The job runs again.
     RunsJob,
+    /// The job is unchanged, but runs again because it has failed.
+    RetriesJob,
     /// Replicas that have used up their restart attempts start again.
     RestartsTasks,
     /// The spec stays the same, and the deployment takes over an update that is a canary or has not started.

@@ -21,17 +21,6 @@ pub enum WatchEvent {
         index: u64,
         /// The new state of the object.
         object: Object,
-        /// Whether the object is a task that no longer matches its service's spec and is due to be replaced by an
-        /// update.
-        #[serde(default, skip_serializing_if = "blank")]
-        outdated: bool,
-        /// Whether the object is a task that cannot be replaced until its node is up and accepts new tasks, or that has
-        /// no address yet for a new port or route. The task's error message gives the details.
-        #[serde(default, skip_serializing_if = "blank")]
-        waits_for_node: bool,
-        /// Whether the object is a task that has been asked to stop, but may still serve its open connections.
-        #[serde(default, skip_serializing_if = "blank")]
-        stopping: bool,
         /// Whether the next event belongs to the same atomic change. Clients should not act on the intermediate state.
         #[serde(default, skip_serializing_if = "blank")]
         more: bool,

@@ -336,6 +336,7 @@ mod tests {
         let (queue, _messages) = mpsc::channel(1);
         let is_accepted = |count: usize| {
             let status = TaskStatus {
+                cause: None,
                 state: TaskState::Running,
                 timestamp: Timestamp::ZERO,
                 message: String::new(),

@@ -4,13 +4,12 @@ use ipnet::IpNet;
 use mesh_route::{BackendProtocol, ForwardAuth, Host, Options, Route, Scheme};
 
 use super::syntax;
-use crate::service::UNSET;
 use crate::value::{Value, ValueError};
 
 /// The value that turns an option off, for example for one route.
 pub const OFF: &str = "off";
 
-/// The options that control access to a route. Updates and rollbacks keep them, like a network policy.
+/// The options that control access to a route.
 pub const ACCESS_OPTIONS: [&str; 4] = [BASIC_AUTH, FORWARD_AUTH, FORWARD_AUTH_HEADERS, ROUTE_CLIENTS];
 
 /// Maximum length of an option's value in bytes. Each route holds a copy of the value.
@@ -145,7 +144,7 @@ crate::labels!(RouteOptions for Service {
 
 fn optional<T>(value: Value, parse: fn(Value) -> Result<T, ValueError>) -> Result<Option<T>, ValueError> {
     value.parse_as("option", "at most 4096 bytes", |text| (text.len() <= VALUE_MAX).then_some(()))?;
-    if [OFF, UNSET].contains(&value.text) { Ok(None) } else { parse(value).map(Some) }
+    if value.text == OFF { Ok(None) } else { parse(value).map(Some) }
 }
 
 impl RouteOptions {

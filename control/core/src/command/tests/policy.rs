@@ -43,18 +43,19 @@ fn policy_rule_for_unknown_service_is_accepted_and_reported() {
 }
 
 #[test]
-fn omitted_policy_label_is_kept_until_unset() {
-    let (mut fixture, spec) = (Fixture::new(), labelled(label::CLIENTS, "192.0.2.1"));
-    let id = fixture.service(spec.clone()).unwrap();
-    fixture.update(id, |spec| spec.labels = [].into()).unwrap();
-    assert_eq!(fixture.store.service(id).unwrap().spec.labels, spec.labels);
-    let kept = crate::policy::kept_labels(&spec, &label::Labels::new());
-    assert!(kept[0].ends_with("--label-rm mesh.clients web`"), "{kept:?}");
-
-    let unset = labelled(label::CLIENTS, label::UNSET).labels;
-    assert_eq!(unset.check_request(), Ok(()));
-    fixture.update(id, |spec| spec.labels = unset).unwrap();
-    assert_eq!(fixture.store.service(id).unwrap().spec.labels.get(label::CLIENTS), None);
+fn removing_a_restriction_needs_a_current_confirmation() {
+    let mut fixture = Fixture::new();
+    let restricted = labelled(label::CLIENTS, "192.0.2.1");
+    let id = fixture.service(restricted.clone()).unwrap();
+    let confirmed = format!("confirm-opening={}", fixture.store.service(id).unwrap().meta.version);
+    for labels in ["", "clients=192.0.2.1 policy=audit", "confirm-opening=999"] {
+        super::routes::assert_refused(fixture.relabel(id, labels), &confirmed);
+    }
+    fixture.relabel(id, &confirmed).unwrap();
+    assert!(fixture.store.service(id).unwrap().spec.labels.is_empty());
+    fixture.update(id, |spec| *spec = restricted).unwrap();
+    assert!(matches!(fixture.relabel(id, &confirmed), Err(Refusal::Opens { .. })));
+    fixture.relabel(id, "clients=192.0.2.1,192.0.2.2").unwrap();
 }
 
 #[test]
@@ -74,7 +75,7 @@ fn relative_rules_cannot_be_repeated_outside_their_stack() {
     spec.labels.insert(label::STACK.to_owned(), "shop".to_owned());
     let id = fixture.service(spec).unwrap();
     let refusal = fixture.update(id, |spec| spec.labels = outside.labels).unwrap_err();
-    assert!(refusal.to_string().contains("such as \"/shop_*\""), "{refusal}");
+    assert!(refusal.to_string().contains("another stack"), "{refusal}");
 }
 
 /// Returns a spec that publishes port 80 as `published` and port 53/udp, with `private` as its loopback-only ports.
@@ -86,52 +87,42 @@ fn with_loopback(name: &str, published: u16, private: &str) -> ServiceSpec {
 
 #[test]
 fn loopback_port_opens_only_on_request() {
-    let key = label::LOOPBACK_PORTS;
-    for (published, requested, expected) in [
-        (8080, "", Some("8080/tcp")),
-        (9090, "", Some("9090/tcp")),
-        (9090, "8080/tcp", Some("9090/tcp")),
-        (8080, "53/udp", Some("53/udp,8080/tcp")),
-        (8080, "(unset),53/udp", Some("53/udp")),
-        (9090, "(unset)", None),
-    ] {
-        let (mut fixture, wanted) = (Fixture::new(), with_loopback("web", published, requested));
-        assert_eq!(wanted.labels.check_request(), Ok(()));
+    for (published, requested, opens) in
+        [(8080, "", true), (9090, "", true), (8080, "53/udp", true), (9090, "9090/tcp", false)]
+    {
+        let mut fixture = Fixture::new();
         let id = fixture.service(with_loopback("web", 8080, "8080/tcp")).unwrap();
-        fixture.update(id, |spec| *spec = wanted.clone()).unwrap();
-        let updated = &fixture.store.service(id).unwrap().spec;
-        assert_eq!(updated.labels.get(key).map(String::as_str), expected, "{requested}");
-        let kept = crate::policy::kept_labels(updated, &wanted.labels);
-        assert_eq!(kept.is_empty(), requested.contains(label::UNSET), "{kept:?}");
+        let result = fixture.update(id, |spec| *spec = with_loopback("web", published, requested));
+        assert_eq!(
+            result.err().map(|it| matches!(it, Refusal::Opens { .. })),
+            opens.then_some(true),
+            "{published} {requested}"
+        );
     }
 }
 
 #[test]
 fn rollback_keeps_loopback_port_private_or_fails() {
     let (private, key) = (with_loopback("web", 8080, "8080/tcp"), label::LOOPBACK_PORTS);
-    let restored = |previous: &ServiceSpec| crate::policy::keep_in_rollback(&private, previous);
+    let restored =
+        |previous: &ServiceSpec| crate::access::keep_restrictions(&private, previous, label::Mode::Allow);
     assert_eq!(restored(&with_loopback("web", 9090, "53/udp")).unwrap().labels[key], "53/udp,9090/tcp");
     let mut unpublished = publishing("web", &[]);
     assert_eq!(restored(&unpublished).unwrap().labels.get(key), None);
     unpublished.task.container.options.host_network = true;
     for previous in [unpublished, with_loopback("web", 0, "")] {
-        assert!(restored(&previous).unwrap_err().to_string().contains("would open a port"));
+        assert!(restored(&previous).unwrap_err().to_string().contains("only on 127.0.0.1"));
     }
 }
 
 #[test]
 fn renamed_service_cannot_open_restricted_port() {
     for (key, value) in [(label::LOOPBACK_PORTS, "8080/tcp"), (label::CLIENTS, "192.0.2.1")] {
-        let mut fixture = Fixture::new();
-        let id = fixture.service(labelled(key, value)).unwrap();
-        let before = fixture.store.clone();
-        fixture.apply(&remove_service(&before, id, AT).unwrap());
-        let check = |planned: &ServiceSpec, wanted: &ServiceSpec| {
-            crate::policy::check_port_takeover(&before, &fixture.store, planned, &wanted.labels).is_ok()
-        };
-        let (public, elsewhere) = (publishing("new", &[tcp(8080)]), publishing("new", &[tcp(8081)]));
-        assert!(!check(&public, &public), "{key}");
-        assert!(check(&elsewhere, &elsewhere) && check(&public, &labelled(key, label::UNSET)), "{key}");
-        assert!(check(&labelled(key, value), &labelled(key, value)), "{key}");
+        let old = labelled(key, value);
+        let opens =
+            |new: ServiceSpec| !crate::access::openings(&[&old], &[&new], label::Mode::Allow).is_empty();
+        assert!(opens(publishing("new", &[tcp(8080)])), "{key}");
+        assert!(!opens(publishing("new", &[tcp(8081)])), "{key}");
+        assert!(!opens(ServiceSpec { name: "new".parse().unwrap(), ..old.clone() }), "{key}");
     }
 }

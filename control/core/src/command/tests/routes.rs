@@ -159,39 +159,48 @@ fn readiness_port_conflicts_in_every_order() {
 fn updates_and_rollbacks_keep_authentication() {
     for (first, second, updated, rolled_back) in [
         ("https=a:1", "https=a:1 .basic-auth=one", "a=one", "a=one"),
-        ("https=a:1 .basic-auth=one", "https=b:1", "b=one", "a=one"),
-        ("https=a:1", "https=b:1 .basic-auth@b=one", "b=one", "a=one"),
-        ("https=a:1", "https=b:1,b/x:1 .basic-auth@b/x=one", "b= b/x=one", "a= a/x=one"),
-        ("https=a:1,a/x:1", "https=a:1 .basic-auth@a=one", "a=one", "a=one a/x=one"),
+        ("https=a:1 .basic-auth=one", "https=b:1", "opens", "a=one"),
+        ("https=a:1", "https=b:1 .basic-auth@b=one", "b=one", "b=one"),
+        ("https=a:1", "https=b:1,b/x:1 .basic-auth@b/x=one", "b= b/x=one", "b= b/x=one"),
+        ("https=a:1,a/x:1", "https=a:1 .basic-auth@a=one", "a=one", "a=one"),
         (
             "https=a:1,a/x:1",
             "https=a:1,a/x:1 .basic-auth@a=one .basic-auth@a/x=off",
             "a=one a/x=",
             "a=one a/x=",
         ),
-        (
-            "https=a.c:1,*.c/x:1",
-            "https=*.c/x:1 .basic-auth@*.c/x=one",
-            "*.c/x=one",
-            "a.c= *.c/x=one a.c/x=one",
-        ),
+        ("https=a.c:1,*.c/x:1", "https=*.c/x:1 .basic-auth@*.c/x=one", "*.c/x=one", "*.c/x=one"),
         ("https=*.c/x:1", "https=*.c/x:1,a.c:1 .basic-auth@a.c=one", "*.c/x= a.c=one", "*.c/x= a.c=one"),
-        ("https=a.c:1", "https=a.c/y:1,*.c/x:1 .basic-auth@*.c/x=one", "a.c/y= *.c/x=one", "a.c= a.c/x=one"),
+        (
+            "https=a.c:1",
+            "https=a.c/y:1,*.c/x:1 .basic-auth@*.c/x=one",
+            "a.c/y= *.c/x=one",
+            "a.c/y= *.c/x=one",
+        ),
         ("https=a:1 .basic-auth=one", "", "", "a=one"),
-        ("https=a:1 .basic-auth@a=one", "https=a:1", "a=one", "a=one"),
+        ("https=a:1 .basic-auth@a=one", "https=a:1", "opens", "a=one"),
         ("https=a:1 .basic-auth=one", "https=a:1 .basic-auth=two", "a=two", "a=two"),
-        ("https=a:1 .basic-auth=one", "https=a:1 .basic-auth=(unset)", "a=", "a=one"),
+        ("https=a:1 .basic-auth=one", "https=a:1 .basic-auth=off", "opens", "a=one"),
         ("https=a:1", "https=a:1,a/x:1 .basic-auth@a/x=one", "a= a/x=one", "a= a/x=one"),
         ("https=a:1", "https=a:1,a/x:1 .basic-auth=one .basic-auth@a=off", "a= a/x=one", "a= a/x=one"),
-        ("https=a:1", "https=a/x:1 .basic-auth@a/x=one", "a/x=one", "a= a/x=one"),
-        ("https=a:1,a/x:1 .basic-auth=one .basic-auth@a/x=off", "https=a:1", "a=one", "a=one a/x=one"),
-        ("https=a:1,a/x:1 .basic-auth@a/x=one", "https=a:1 .basic-auth@a/x=(unset)", "a=", "a= a/x=one"),
+        ("https=a:1", "https=a/x:1 .basic-auth@a/x=one", "a/x=one", "a/x=one"),
+        (
+            "https=a:1,a/x:1 .basic-auth=one .basic-auth@a/x=off",
+            "https=a:1 .basic-auth=one",
+            "a=one",
+            "a=one a/x=one",
+        ),
+        ("https=a:1,a/x:1 .basic-auth@a/x=one", "https=a:1", "opens", "a= a/x=one"),
     ] {
         let mut fixture = Fixture::with_passwords();
         let id = fixture.service(routed("web", first)).unwrap();
-        // An update that only omits a kept label changes nothing, and so leaves nothing to roll back.
-        fixture.relabel(id, &format!("{second} drain=5s")).unwrap();
-        assert_eq!(fixture.passwords(id), updated, "{first} -> {second}");
+        let result = fixture.relabel(id, second);
+        if let Err(Refusal::Opens { version: Some(version), .. }) = result {
+            assert_eq!("opens", updated, "{first} -> {second}");
+            fixture.relabel(id, &format!("{second} confirm-opening={version}")).unwrap();
+        } else {
+            assert_eq!(result.map(|()| fixture.passwords(id)).unwrap(), updated, "{first} -> {second}");
+        }
         fixture.undo(id).unwrap();
         assert_eq!(fixture.passwords(id), rolled_back, "{first} -> {second}");
         assert_eq!(fixture.store.service(id).unwrap().spec_version, 1, "no task is replaced");
@@ -203,20 +212,29 @@ fn updates_and_rollbacks_keep_authentication() {
 fn omitted_or_moved_route_is_not_opened() {
     let mut fixture = Fixture::with_passwords();
     let id = fixture.service(routed("web", "https=a:1,a/x:1 .basic-auth@a/x=one")).unwrap();
-    assert_refused(fixture.relabel(id, "https=a:1"), "lacks this restriction");
+    assert_refused(fixture.relabel(id, "https=a:1"), "route a/x would no longer be restricted");
     let tenants = fixture.service(routed("tenants", "https=a.c:1,*.c/x:1 .basic-auth@a.c=one")).unwrap();
-    assert_refused(fixture.relabel(tenants, "https=*.c/x:1"), "would use the route *.c/x");
-    let rename = |text| {
-        crate::policy::check_port_takeover(
-            &fixture.store,
-            &fixture.store,
-            &routed("new", text),
-            &labels(text),
-        )
-    };
-    assert_refused(rename("https=a/x:1"), "moves here from service web");
-    assert_refused(rename("https=a:1"), "lacks this restriction");
-    rename("https=a:1,a/x:1 .basic-auth=two").unwrap();
+    assert_refused(fixture.relabel(tenants, "https=*.c/x:1"), "route a.c would no longer be restricted");
+    let old = &fixture.store.service(id).unwrap().spec;
+    for (text, count) in [("https=a/x:1", 1), ("https=a:1", 1), ("https=a:1,a/x:1 .basic-auth=two", 0)] {
+        assert_eq!(
+            crate::access::openings(&[old], &[&routed("new", text)], crate::label::Mode::Allow).len(),
+            count,
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn rollback_restores_target_port_of_kept_routes() {
+    let mut fixture = Fixture::with_passwords();
+    let id = fixture.service(routed("web", "https=a:1")).unwrap();
+    fixture.relabel(id, "https=a:2,a/x:2 .basic-auth@a/x=one").unwrap();
+    fixture.undo(id).unwrap();
+    assert_eq!(
+        fixture.store.service(id).unwrap().spec.labels.to_map(),
+        labels("https=a:1,a/x:1 .basic-auth@a/x=one")
+    );
 }
 
 #[test]

@@ -289,7 +289,7 @@ fn volume_move_waits_while_target_downloads_image() {
     drain(&mut cluster, home);
     advance_to(&mut cluster, Some(MovePhase::Copying));
     cluster.end_move_step(&set(&cluster), None);
-    let is_downloading = |task: &Task| task.status.err == crate::object::TaskStatus::DOWNLOADING;
+    let is_downloading = |task: &Task| task.status.cause == Some(crate::object::TaskCause::Downloading);
     cluster.run_until(secs(30), |cluster| cluster.live(service).iter().any(is_downloading)).unwrap();
     run_checked(&mut cluster, secs(30));
     assert_eq!((phase(&cluster), set(&cluster).error), (Some(MovePhase::Syncing), None));

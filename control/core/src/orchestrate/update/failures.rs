@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::draft::Draft;
 use crate::id::{ServiceId, TaskId};
-use crate::object::{Service, Startup, Task, TaskState, UpdateState, UpdateStatus};
+use crate::object::{Service, Startup, Task, TaskState, UpdateFailure, UpdateState, UpdateStatus};
 use crate::orchestrate::canary::old_version_slots;
 use crate::orchestrate::slot::Slot;
 use crate::orchestrate::spec_change::rolled_back;
@@ -65,7 +65,7 @@ fn counts(draft: &Draft<'_>, service: &Service, task: &Task, takeover: Timestamp
     is_monitored_by_update(service, task)
         && !known
         && !was_retired_first(draft, task)
-        && is_failure(draft, config(service), task, takeover)
+        && is_failure(draft, &config(service), task, takeover)
 }
 
 /// Returns whether the orchestrator requested the task's shutdown before the task ended. This happens, for example,
@@ -139,29 +139,27 @@ fn exceeds_failure_ratio(update: &UpdateStatus, service: &Service) -> bool {
 /// itself a rollback, or if the previous spec is missing or cannot be restored.
 fn apply_failure_action(draft: &Draft<'_>, service: Service, task: TaskId) -> Service {
     let reason = match draft.store().task(task).map(|it| it.status.startup()) {
-        Some(Startup::Overdue(port)) => format!("because task {task} did not listen on port {port}"),
-        _ => format!("due to failure or early termination of task {task}"),
+        Some(Startup::Overdue(port)) => UpdateFailure::NotListening(task, port),
+        _ => UpdateFailure::TaskEnded(task),
     };
     let paused = format!("update paused {reason}");
-    match config(&service).failure_action {
-        FailureAction::Continue => service,
-        FailureAction::Pause => pause(service, &paused),
-        FailureAction::Rollback if is_rollback(&service) => {
-            pause(service, &format!("rollback paused {reason}"))
-        }
+    let message = match config(&service).failure_action {
+        FailureAction::Continue => return service,
+        FailureAction::Pause => paused,
+        FailureAction::Rollback if is_rollback(&service) => format!("rollback paused {reason}"),
         FailureAction::Rollback => {
-            let message = format!("update rolled back {reason}");
-            rolled_back(draft.store(), &service, &message, draft.now())
-                .unwrap_or_else(|refusal| pause(service, &format!("{paused}; no rollback: {refusal}")))
+            match rolled_back(draft.store(), &service, Some(reason.clone()), draft.now()) {
+                Ok(restored) => return restored,
+                Err(refusal) => format!("{paused}; no rollback: {refusal}"),
+            }
         }
-    }
-}
-
-fn pause(service: Service, message: &str) -> Service {
+    };
     let state = if is_rollback(&service) { UpdateState::RollbackPaused } else { UpdateState::Paused };
     let update = service.update.map(|update| UpdateStatus {
         state,
-        message: with_note(message, update.kept_policy),
+        message: with_note(&message, update.kept_policy),
+        failure: Some(reason),
+        index: draft.store().index() + 1,
         ..update
     });
     Service { update, ..service }

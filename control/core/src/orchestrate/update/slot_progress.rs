@@ -80,7 +80,7 @@ impl SlotProgress {
         let since = task.running_at.or_else(|| ended.then(|| ended_at(draft, task)));
         let config = config(service);
         let (until, monitored_until) = match since {
-            Some(since) => (since + config.delay, since.max(takeover) + monitor_period(config)),
+            Some(since) => (since + config.delay, since.max(takeover) + monitor_period(&config)),
             None => (Self::OPEN_END, Timestamp::ZERO),
         };
         let stage = if until <= draft.now() { SlotStage::Done } else { SlotStage::Changing { until } };

@@ -88,6 +88,9 @@ fn secret_cannot_be_deleted_during_service_update_if_previous_spec_uses_it() {
     service.previous_spec = Some(Box::new(service.spec.clone()));
     service.spec = web(&store).spec.clone();
     let status = |state| UpdateStatus {
+        failure: None,
+        canary: None,
+        index: 0,
         analysis: None,
         kept_policy: false,
         state,

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::VirtualCluster;
+use crate::command::stack::{Deployment, Options, Plan, Problem};
 use crate::command::{self, UpdateCluster};
 use crate::content::ContentSpec;
 use crate::id::{Id, NetworkId, NodeId, ServiceId};
@@ -58,6 +59,17 @@ impl VirtualCluster {
         let transaction = command::remove_service(&self.store, id, self.now)?;
         self.commit(&transaction).expect("a transaction built from the current store cannot conflict");
         Ok(())
+    }
+
+    /// Commits the deployment or rollback that `build` returns.
+    pub fn change_stack(
+        &mut self,
+        options: &Options,
+        build: impl FnOnce(Deployment<'_>) -> Result<Plan, Problem>,
+    ) -> Result<Plan, Problem> {
+        let plan = build(Deployment::new(&self.store, options, self.now, &mut self.entropy))?;
+        self.commit(&plan.transaction).expect("a transaction built from the current store cannot conflict");
+        Ok(plan)
     }
 
     /// Creates a secret or config.

@@ -276,6 +276,7 @@ mod tests {
 
     fn status(state: TaskState) -> TaskStatus {
         TaskStatus {
+            cause: None,
             state,
             timestamp: Timestamp::ZERO,
             message: String::new(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesh_core::assignment::AssignmentSet;
 use mesh_core::name::is_sandbox;
-use mesh_core::object::{Health, Task, TaskDeparture, TaskState, TaskStatus};
+use mesh_core::object::{Health, Task, TaskCause, TaskDeparture, TaskState, TaskStatus};
 use mesh_core::time::Timestamp;
 use mesh_policy::Policy;
 use mesh_route::Routing;
@@ -161,6 +161,7 @@ impl ManagedTask {
         if unreported {
             self.status.container = self.run.container();
             self.status.err.clone_from(&self.run.health_error);
+            self.status.cause = None;
         }
         unreported
     }
@@ -234,6 +235,7 @@ impl ManagedTask {
             timestamp: now(),
             message: report.message.to_owned(),
             err: report.err,
+            cause: report.cause,
             container: self.run.container(),
         };
         if let Some(started) = self.started.take_if(|_| report.state >= TaskState::Running) {
@@ -251,14 +253,15 @@ impl ManagedTask {
     /// be set up before it starts. Returns whether the status changed.
     pub fn set_network_error(&mut self, reason: &str) -> bool {
         let waits = self.run.endpoint_phase == EndpointPhase::Attached && !self.run.settled;
-        waits && self.run.state < TaskState::Running && self.set_error(reason)
+        waits && self.run.state < TaskState::Running && self.set_error(None, reason)
     }
 
     /// Sets the status error without changing the task's state. Returns whether the error changed.
-    pub fn set_error(&mut self, reason: &str) -> bool {
+    pub fn set_error(&mut self, cause: Option<TaskCause>, reason: &str) -> bool {
         let changed = self.status.err != reason;
         if changed {
             reason.clone_into(&mut self.status.err);
+            self.status.cause = cause;
             self.status.timestamp = now();
         }
         changed

@@ -10,7 +10,7 @@
 //! - A task with a health check becomes `Running` only after the check has passed.
 //! - A replacement without a health check becomes `Running` only when its [`Startup`] awaits no required port.
 
-use mesh_core::object::{ContainerStatus, Health, Startup, TaskDeparture, TaskState};
+use mesh_core::object::{ContainerStatus, Health, Startup, TaskCause, TaskDeparture, TaskState};
 use mesh_runtime::error::Origin;
 use mesh_runtime::health::HealthCheck;
 use mesh_runtime::task::{PreparedTask, RunState};
@@ -207,6 +207,7 @@ pub struct Report {
     pub message: &'static str,
     /// Error message, or an empty string.
     pub err: String,
+    pub cause: Option<TaskCause>,
 }
 
 impl TaskRun {
@@ -380,7 +381,7 @@ pub fn next(run: &TaskRun) -> Step {
 }
 
 fn report(state: TaskState, message: &'static str, err: String) -> Step {
-    Step::Report(Report { state, message, err })
+    Step::Report(Report { state, message, err, cause: None })
 }
 
 fn report_state(state: TaskState, message: &'static str) -> Step {
@@ -455,7 +456,8 @@ fn ended(run: &TaskRun, code: i32) -> Step {
         (_, None) => format!("task: non-zero exit ({code})"),
         (_, Some(why)) => format!("task: non-zero exit ({code}): {why}"),
     };
-    report(TaskState::Failed, "started", err)
+    let cause = if run.health == Health::Unhealthy { TaskCause::Unhealthy } else { TaskCause::Exited };
+    Step::Report(Report { state: TaskState::Failed, message: "started", err, cause: Some(cause) })
 }
 
 /// Returns the next step of a graceful shutdown. The task keeps serving until the other nodes have removed it from
@@ -470,7 +472,8 @@ fn shut_down(run: &TaskRun) -> Step {
         Process::Gone | Process::Exited { .. } if has_to_flush(run) => Step::Run(Operation::Flush),
         Process::None | Process::Gone | Process::Exited { .. } => {
             let message = if run.host_shutdown { HOST_SHUTDOWN } else { "shutdown" };
-            report(TaskState::Shutdown, message, run.stop_error.clone())
+            let cause = (!run.stop_error.is_empty()).then_some(TaskCause::Killed);
+            Step::Report(Report { state: TaskState::Shutdown, message, err: run.stop_error.clone(), cause })
         }
     }
 }

@@ -22,6 +22,7 @@ pub fn task(id: TaskId, service_name: &str, spec: TaskSpec, state: TaskState) ->
         timestamp: now(),
         message: "found".to_owned(),
         err: String::new(),
+        cause: None,
         container: None,
     };
     Ok(Task {

@@ -18,7 +18,6 @@ use futures_util::{StreamExt, TryStreamExt};
 use mesh_api::engine::frames::{self, FrameKind};
 use mesh_core::command::Refusal;
 use mesh_core::id::{NodeId, ServiceId, TaskId};
-use mesh_core::label::STACK;
 use mesh_core::object::{Task, TaskState};
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
@@ -107,16 +106,10 @@ pub async fn of_stack(
     headers: HeaderMap,
     params: Params,
 ) -> Result<Response, ApiError> {
-    if stack_services(&api.cluster.manager()?.store(), &name).next().is_none() {
+    if api.cluster.manager()?.store().stack_services(&name).next().is_none() {
         return Err(ApiError::NotFound { kind: "stack", reference: name });
     }
     collect(&api, Scope::Stack(name), false, Owner::of(&headers), &params)
-}
-
-fn stack_services(store: &Store, stack: &str) -> impl Iterator<Item = ServiceId> {
-    let members =
-        store.services().filter(move |it| it.spec.labels.get(STACK).is_some_and(|name| name == stack));
-    members.map(|service| service.id)
 }
 
 /// The stack, service or task whose logs are requested.
@@ -137,9 +130,11 @@ impl Scope {
             Some(Source { task: task.id, node, host, context, had_started, since: Timestamp::ZERO })
         };
         match *self {
-            Self::Stack(ref name) => {
-                stack_services(store, name).flat_map(|id| Self::Service(id).sources(store)).collect()
-            }
+            Self::Stack(ref name) => store
+                .stack_services(name)
+                .map(|service| service.id)
+                .flat_map(|id| Self::Service(id).sources(store))
+                .collect(),
             Self::Service(id) => store.service_tasks(id).filter_map(|task| source(task)).collect(),
             Self::Task(id) => store.task(id).and_then(|task| source(task)).into_iter().collect(),
         }
@@ -149,7 +144,7 @@ impl Scope {
     /// a stack or service that still exists.
     fn can_gain_tasks(&self, store: &Store) -> bool {
         match self {
-            Self::Stack(name) => stack_services(store, name).next().is_some(),
+            Self::Stack(name) => store.stack_services(name).map(|service| service.id).next().is_some(),
             Self::Service(id) => store.service(*id).is_some(),
             Self::Task(_) => false,
         }

@@ -10,9 +10,11 @@
 use std::time::Duration;
 
 use mesh_api::engine::service::ServiceSpec;
+use mesh_api::mesh::ImageLookup;
+use mesh_convert::service::show_spec;
 use mesh_core::id::NodeId;
 use mesh_core::image::normalize;
-use mesh_core::spec::Role;
+use mesh_core::spec::{Role, ServiceSpec as Spec};
 use mesh_core::store::Store;
 use mesh_manager::image_finder::{self, FoundImage};
 use mesh_manager::node_clients::NodeClients;
@@ -50,31 +52,43 @@ enum Resolution {
     Unknown(String),
 }
 
-/// Resolves a service's image to a digest, and appends the digest to the image name in the spec. `login` holds the
-/// registry credentials. Returns a warning if the digest comes from a worker or cannot be determined.
+/// The result of [`pin`].
+#[derive(Debug, Default)]
+pub struct Pinned {
+    /// The image with its digest, or `None` if tasks run the image as the client has named it.
+    pub image: Option<String>,
+    /// Set if the digest comes from a worker or cannot be determined.
+    pub warning: Option<String>,
+}
+
+/// Resolves the image of `wanted` to a digest. `login` holds the registry credentials.
 ///
-/// For a service update, `current_image` is the image name before the update. If the update keeps that name, no digest
-/// is appended, because changing the name would replace the service's tasks. Nor is a digest appended if `no_resolve`
-/// is set. If an update keeps the tag and the lookup fails, the service keeps its current digest.
+/// An update of the spec `current` keeps its digest, unless the image's name changes or `lookup` asks for a refresh. It
+/// also keeps the digest if the refresh fails. A service without a digest gets none, which would replace its tasks.
 pub async fn pin(
     api: &ClusterApi,
-    no_resolve: bool,
+    lookup: &ImageLookup,
     wanted: &mut ServiceSpec,
-    current_image: Option<&str>,
+    current: Option<&Spec>,
     login: Option<Login>,
-) -> Option<String> {
-    let container = wanted.task_template.container_spec.as_mut()?;
-    if let Some((name, BUILT_IN_DIGEST)) = container.image.split_once('@') {
+) -> Pinned {
+    if let Some(container) = &mut wanted.task_template.container_spec
+        && let Some((name, BUILT_IN_DIGEST)) = container.image.split_once('@')
+    {
         container.image.truncate(name.len());
     }
-    // Return early if the client has disabled the lookup or this node is not a manager. The latter needs no warning,
-    // because the caller then rejects the request.
-    let (clients, store) = nodes(api).filter(|_| !no_resolve)?;
-    // Return early if the image name is invalid. The error is reported later, when the service spec is validated.
-    let reference = normalize(&container.image).ok()?;
-    if reference.contains('@') || current_image == Some(&reference) || is_built_in(&reference) {
-        return None;
+    // The conversion of the spec reports an invalid name.
+    let Ok(reference) = normalize(wanted.image()) else { return Pinned::default() };
+    let current_image = current.map(|spec| spec.task.container.image.as_str());
+    if !lookup.refresh
+        && current.is_some_and(|it| normalize(show_spec(it).image()).as_ref() == Ok(&reference))
+    {
+        return Pinned { image: current_image.map(str::to_owned), warning: None };
     }
+    let is_final = reference.contains('@') || current_image == Some(&reference) || is_built_in(&reference);
+    let Some((clients, store)) = nodes(api).filter(|_| lookup.resolve && !is_final) else {
+        return Pinned::default();
+    };
     let ask =
         async |role| image_finder::query_nodes(&clients, image_finder::nodes(&store, role), &reference).await;
     let query_registry = async || Ok(query_registry(&reference, login).await?.digest.to_string());
@@ -98,20 +112,20 @@ pub async fn pin(
         Resolution::Unknown(reason)
             if let Some(pinned) = current_image.filter(|it| is_pin_of(it, &reference)) =>
         {
-            pinned.clone_into(&mut container.image);
-            return Some(format!("cannot resolve image {reference}: {reason}. The service keeps {pinned}"));
+            let warning = format!("cannot resolve image {reference}: {reason}. The service keeps {pinned}");
+            return Pinned { image: Some(pinned.to_owned()), warning: Some(warning) };
         }
         // The warning starts with the text that Docker prints when it cannot resolve an image to a digest.
         Resolution::Unknown(reason) => {
-            return Some(format!(
+            let warning = Some(format!(
                 "image {reference} could not be accessed on a registry to record its digest: {reason}. \
                  Each node will fetch it independently, from a manager that has it or else from the \
                  registry, so nodes may run different versions"
             ));
+            return Pinned { image: None, warning };
         }
     };
-    container.image = normalize(&format!("{reference}@{digest}")).unwrap_or(reference);
-    warning
+    Pinned { image: normalize(&format!("{reference}@{digest}")).ok(), warning }
 }
 
 /// Returns whether `image` consists of `reference` followed by `@` and a digest.

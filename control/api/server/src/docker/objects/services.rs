@@ -9,19 +9,20 @@ use axum::response::Response;
 use mesh_api::engine::CreateResponse;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::service::{JobStatus, Obstacle, Service as WireService, ServiceSpec};
+use mesh_api::mesh::ImageLookup;
 use mesh_api::policy::unknown_caller_warning;
 use mesh_convert::{mode, service, service_status};
 use mesh_core::command::{
-    Refusal, create_service, rebalance_service, record_deployment, remove_service, rollback_service, run_job,
+    Refusal, create_service, promote_canary, rebalance_service, remove_service, rollback_service, run_job,
     update_service, volume_warnings,
 };
-use mesh_core::id::Entropy;
-use mesh_core::label::{ALLOW, CLIENTS, EGRESS, Parsed, ServiceValues};
-use mesh_core::object::{Service, TaskState};
+use mesh_core::id::{Entropy, ServiceId};
+use mesh_core::label::{ALLOW, CLIENTS, EGRESS};
+use mesh_core::object::{Service, TaskCause};
 use mesh_core::secret::SecretString;
 use mesh_core::spec::ServiceSpec as Spec;
-use mesh_core::store::{Store, Transaction};
-use mesh_core::{policy, routes};
+use mesh_core::store::Store;
+use mesh_core::{access, policy, routes};
 use mesh_rpc::clock::now;
 use mesh_runtime::images::registries::Login;
 
@@ -45,39 +46,38 @@ pub async fn create(
     let replicated = api.cluster.manager()?;
     let login = login_of(&headers, &wanted)?;
     let registry_login = login.as_ref().map_or_else(SecretString::default, stored_login);
-    let image_warning = image_pin::pin(&api, params.flag("noResolveImage"), &mut wanted, None, login).await;
+    let pinned = image_pin::pin(&api, &image_lookup(&params), &mut wanted, None, login).await;
     let before = replicated.store();
     let id = commit(replicated.as_ref(), |store, entropy| {
         let wanted = with_name(&wanted, store, entropy);
-        let spec = Spec { registry_login: registry_login.clone(), ..service::spec(&wanted, store)? };
-        let (id, transaction) = create_service(store, spec, now(), entropy)?;
-        Ok((id, in_deployment(store, transaction, &params)?))
+        let spec = Spec {
+            registry_login: registry_login.clone(),
+            ..service::pinned_spec(&wanted, pinned.image.as_deref(), store)?
+        };
+        Ok(create_service(store, spec, now(), entropy)?)
     })
     .await?;
     let store = replicated.store();
-    let mut warnings = all_warnings(image_warning, &wanted, &store);
-    warnings.extend(store.service(id).into_iter().flat_map(|new| volume_warnings(&store, None, new)));
-    warnings.extend(store.service(id).into_iter().flat_map(|new| routes::warnings(&before, &store, new)));
+    let warnings: Vec<_> = pinned.warning.into_iter().chain(change_warnings(&before, &store, id)).collect();
     let warnings = Some(warnings).filter(|all| !all.is_empty());
     Ok((StatusCode::CREATED, JsonResponse(CreateResponse { id: id.to_string(), warnings })))
 }
 
-/// Makes `transaction` part of the stack deployment that the parameter `deployment` names, if there is one.
-fn in_deployment(
-    store: &Store,
-    mut transaction: Transaction,
-    params: &Params,
-) -> Result<Transaction, ApiError> {
-    if let Some(deployment) = params.number("deployment")? {
-        record_deployment(store, &mut transaction, deployment);
+/// Reads the parameters `noResolveImage`, and `refreshImage`, which resolves even an unchanged image name again.
+fn image_lookup(params: &Params) -> ImageLookup {
+    ImageLookup {
+        resolve: !params.flag("noResolveImage"),
+        refresh: params.flag("refreshImage"),
+        registry_auth: None,
     }
-    Ok(transaction)
 }
 
-/// Returns the warnings about a service's image and spec.
-fn all_warnings(image_warning: Option<String>, wanted: &ServiceSpec, store: &Store) -> Vec<String> {
-    let mut all: Vec<_> = image_warning.into_iter().chain(service::warnings(wanted)).collect();
-    let labels = Parsed::<ServiceValues>::from(wanted.labels.clone());
+/// Returns the warnings for a user whose request for the service `id` has changed the store from `before` to `store`.
+pub fn change_warnings(before: &Store, store: &Store, id: ServiceId) -> Vec<String> {
+    let Some(new) = store.service(id) else { return Vec::new() };
+    let old = before.service(id).map(AsRef::as_ref);
+    let labels = &new.spec.labels;
+    let mut all: Vec<_> = service::warnings(&service::show_spec(&new.spec)).collect();
     all.extend(
         policy::unknown_callers(store, labels.parsed()).iter().map(|name| unknown_caller_warning(name)),
     );
@@ -88,12 +88,15 @@ fn all_warnings(image_warning: Option<String>, wanted: &ServiceSpec, store: &Sto
     }
     if labels.parsed().clients.is_some()
         && labels.parsed().routes.routing.is_empty()
-        && wanted.endpoint_spec.as_ref().is_none_or(|spec| spec.ports.is_empty())
+        && new.spec.endpoint.ports.is_empty()
     {
         all.push(format!(
             "label {CLIENTS}: the service publishes no ports; to restrict other services, use {ALLOW}"
         ));
     }
+    all.extend(volume_warnings(store, old, new));
+    all.extend(routes::warnings(before, store, new));
+    all.extend(old.and_then(|old| before.anonymous_volume_warning(old, &new.spec)));
     all
 }
 
@@ -114,8 +117,7 @@ pub fn encode_spec(body: &[u8], store: &Store) -> Option<Vec<u8>> {
 /// Returns the registry credentials in `headers`, if any. If the credentials name no registry, they apply to the
 /// registry that hosts the image in the service spec `wanted`.
 fn login_of(headers: &HeaderMap, wanted: &ServiceSpec) -> Result<Option<Login>, ApiError> {
-    let image = wanted.task_template.container_spec.as_ref().map_or("", |container| &container.image);
-    Ok(login(headers)?.map(|login| login.for_image(image)))
+    Ok(login(headers)?.map(|login| login.for_image(wanted.image())))
 }
 
 /// Serializes registry credentials for the store.
@@ -156,7 +158,7 @@ pub async fn list(State(api): State<ClusterApi>, params: Params) -> Result<Respo
 /// Returns the highest version of the service's tasks that had to be killed, or 0 if there are none.
 fn last_kill_index(service: &Service, store: &Store) -> u64 {
     let tasks = store.service_tasks(service.id);
-    let killed = tasks.filter(|task| task.status.state == TaskState::Shutdown && !task.status.err.is_empty());
+    let killed = tasks.filter(|task| task.status.cause == Some(TaskCause::Killed));
     killed.map(|task| task.meta.version).max().unwrap_or(0)
 }
 
@@ -204,37 +206,36 @@ pub async fn update(
         Some(login) => stored_login(login),
         None => spec_with_login(found, &params).registry_login.clone(),
     };
-    let mut warnings;
-    let store = replicated.store();
+    // The service must not keep the digest of an older version than the client has read.
+    let store = match replicated.store() {
+        local if local.index() >= version => local,
+        _ => replicated.read().await?,
+    };
     let found = store.find_service(&id).ok();
-    if is_rollback {
-        warnings = found.map(|found| policy::rollback_warnings(found)).unwrap_or_default();
-    } else {
-        let present = found.map(|found| found.spec.task.container.image.clone());
-        let login = found.map(|found| registry_login(found));
-        let login = login.and_then(|login| Login::from_json(login.expose()).ok()).flatten();
-        let warning =
-            image_pin::pin(&api, params.flag("noResolveImage"), &mut wanted, present.as_deref(), login).await;
-        warnings = all_warnings(warning, &wanted, &store);
+    let mut pinned = image_pin::Pinned::default();
+    if !is_rollback {
+        let login = found.and_then(|found| Login::from_json(registry_login(found).expose()).ok()).flatten();
+        pinned =
+            image_pin::pin(&api, &image_lookup(&params), &mut wanted, found.map(|it| &it.spec), login).await;
     }
     commit(replicated.as_ref(), |store, _| {
         let found = store.find_service(&id).map_err(Refusal::from)?;
         if is_rollback {
             return Ok(((), rollback_service(store, found.id, version, now())?));
         }
-        let spec = Spec { registry_login: registry_login(found), ..service::spec(&wanted, store)? };
-        Ok(((), in_deployment(store, update_service(store, found.id, version, spec, now())?, &params)?))
+        let spec = Spec {
+            registry_login: registry_login(found),
+            ..service::pinned_spec(&wanted, pinned.image.as_deref(), store)?
+        };
+        Ok(((), update_service(store, found.id, version, spec, now())?))
     })
     .await?;
     let after = replicated.store();
+    let mut warnings = Vec::from_iter(pinned.warning);
     if let Some((old, new)) = found.and_then(|old| Some((old, after.service(old.id)?))) {
-        warnings.extend(volume_warnings(&after, Some(old), new));
-        warnings.extend(routes::warnings(&store, &after, new));
-        warnings.extend(store.anonymous_volume_warning(old, &new.spec));
-        if !is_rollback {
-            let kept = policy::kept_labels(&new.spec, &wanted.labels);
-            warnings.extend(kept.iter().map(|label| format!("warning: {label}")));
-        }
+        let restored = old.previous_spec.iter().filter(|_| is_rollback);
+        warnings.extend(restored.flat_map(|previous| access::rollback_warnings(previous, &new.spec)));
+        warnings.extend(change_warnings(&store, &after, new.id));
     }
     let warnings = Some(warnings).filter(|all| !all.is_empty());
     Ok(JsonResponse(CreateResponse { warnings, ..CreateResponse::default() }))
@@ -296,6 +297,20 @@ pub async fn run(State(api): State<ClusterApi>, Path(id): Path) -> Result<JsonRe
     })
     .await?;
     Ok(JsonResponse(service_status::show_job(job)))
+}
+
+/// Handles `POST /mesh/v1/services/ID/promote`.
+///
+/// Lets the update of a service continue past its canary, and returns status 200 without waiting for the tasks. Fails if
+/// the service has no canary.
+pub async fn promote(State(api): State<ClusterApi>, Path(id): Path) -> Result<StatusCode, ApiError> {
+    commit(api.cluster.manager()?.as_ref(), |store, _| {
+        Ok((
+            StatusCode::OK,
+            promote_canary(store, store.find_service(&id).map_err(Refusal::from)?.id, now())?,
+        ))
+    })
+    .await
 }
 
 /// Handles `DELETE /services/ID`.

@@ -10,6 +10,7 @@ use axum::body::{Body, Bytes, to_bytes};
 use axum::http::header::CONTENT_LENGTH;
 use axum::response::Response;
 use futures_util::StreamExt;
+use mesh_api::engine::task::TaskCause;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
@@ -34,9 +35,12 @@ const PUBLIC_KEYS: &[&str] = &[
     "Start", "End", "SystemTime", "LastTagTime", "NextRun", "ScheduledFor", "EndedAt",
     // States.
     "State", "Status", "DesiredState", "Message", "Health", "Availability", "Reachability", "LocalNodeState",
-    "Warnings", "CanaryAnalysis", "Reason", "Service", "TaskID", "SkipReason",
+    "Warnings", "CanaryAnalysis", "Reason", "Service", "TaskID", "SkipReason", "Cause", "Progress", "Notes", "Label",
+    "Waiting",
+    // Revisions.
+    "Commit", "Images", "SecretNames", "ConfigNames",
     // Images.
-    "Image", "ImageID", "from", "RepoTags", "RepoDigests", "Parent", "ParentId", "Layers",
+    "Image", "ImageID", "ImageDigest", "from", "RepoTags", "RepoDigests", "Parent", "ParentId", "Layers",
     // Networks.
     "Addr", "Addresses", "NodeAddr", "IP", "IPAddress", "IPv4Address", "IPv6Address", "GlobalIPv6Address", "Gateway",
     "IPv6Gateway", "MacAddress", "Subnet", "IPRange", "DefaultAddrPool", "Aliases", "DNSNames", "NetworkMode",
@@ -55,6 +59,8 @@ const PUBLIC_KEYS: &[&str] = &[
     "ServerVersion", "CgroupDriver", "CgroupVersion", "DefaultRuntime", "DockerRootDir", "SecurityOptions", "Volume",
     "Network", "Log", "TrustRoot", "CertIssuerSubject", "CertIssuerPublicKey",
 ];
+
+const ERROR_KEYS: [&str; 2] = ["Err", "Error"];
 
 /// A redacted response body and its `RedactionLimit` permit. The permit is released once the body has been sent.
 struct HeldText {
@@ -124,17 +130,20 @@ fn redact(key: &str, value: &mut Value) -> bool {
         (_, Value::String(text)) if text.is_empty() => {}
         ("JoinTokens", _) => return false,
         (_, Value::Array(items)) => items.retain_mut(|item| redact(key, item)),
-        ("Attributes", Value::Object(attributes)) => {
-            if let Some(error) = attributes.get_mut("error") {
-                redact("Err", error);
-            }
-        }
+        ("Attributes", Value::Object(attributes)) => redact_error(attributes, "error", "cause"),
         ("Options" | "DriverOpts" | "Sysctls", Value::Object(options)) => hide_options(options),
         ("LogConfig", Value::Object(log)) => log.retain(|key, value| match key.as_str() {
             "Config" => redact("Options", value),
             key => redact(key, value),
         }),
-        (_, Value::Object(fields)) => fields.retain(|key, value| redact(key, value)),
+        (_, Value::Object(fields)) => {
+            for key in ERROR_KEYS {
+                redact_error(fields, key, "Cause");
+            }
+            fields.retain(|key, value| {
+                (value.is_string() && ERROR_KEYS.contains(&key.as_str())) || redact(key, value)
+            });
+        }
         (_, Value::String(text)) => match redact_text(key, text) {
             Some(redacted) => *text = redacted,
             None => return false,
@@ -160,7 +169,6 @@ fn redact_text(key: &str, text: &str) -> Option<String> {
         }
         // Compose files often substitute passwords into commands, and a health check can print its arguments.
         "Command" | "Args" | "Cmd" | "Entrypoint" | "Path" | "Test" | "Output" => Some(REDACTED.to_owned()),
-        "Err" | "Error" => Some(redact_task_error(text)),
         // The action of a Docker Engine's exec event includes the command, as in `exec_start: sh -c …`.
         "Action" | "status" if text.starts_with("exec_") => text.split(':').next().map(str::to_owned),
         "Action" | "status" => Some(text.to_owned()),
@@ -168,24 +176,18 @@ fn redact_text(key: &str, text: &str) -> Option<String> {
     }
 }
 
-/// Redacts a task's error unless it is a known message from meshd. Errors from a runtime can quote commands and mount
-/// options. For an unhealthy task, removes the health check output from the end of the error.
-fn redact_task_error(error: &str) -> String {
-    const UNHEALTHY: &str = "unhealthy container";
-    const PUBLIC_PREFIXES: [&str; 7] = [
-        "killed after the grace period",
-        "task: non-zero exit",
-        "task: unhealthy container",
-        "no suitable node",
-        "update postponed",
-        "waiting for volume",
-        "No such image",
-    ];
-    match error.split_once(UNHEALTHY) {
-        _ if error == "the run timed out" => error.to_owned(),
-        _ if !PUBLIC_PREFIXES.iter().any(|prefix| error.starts_with(prefix)) => REDACTED.to_owned(),
-        Some((before, _)) => format!("{before}{UNHEALTHY}"),
-        None => error.to_owned(),
+/// Hides the error under `key`, unless the field `cause` shows that meshd has written all of it. Errors from a runtime can
+/// quote commands and mount options.
+fn redact_error(fields: &mut serde_json::Map<String, Value>, key: &str, cause: &str) {
+    let shown = match fields.get(cause).and_then(|it| serde_json::from_value(it.clone()).ok()) {
+        Some(TaskCause::Downloading | TaskCause::Orchestration | TaskCause::Exited | TaskCause::Killed) => {
+            return;
+        }
+        Some(TaskCause::Unhealthy) => "task: unhealthy container",
+        Some(TaskCause::Unknown) | None => REDACTED,
+    };
+    if let Some(error) = fields.get_mut(key).filter(|it| !it.is_null() && **it != "") {
+        *error = shown.into();
     }
 }
 
@@ -220,19 +222,18 @@ mod tests {
 
     #[test]
     fn task_errors_omit_runtime_and_health_output() {
-        for (error, shown) in [
-            ("task: non-zero exit (1)", "task: non-zero exit (1)"),
+        for (error, cause, shown) in [
+            ("task: non-zero exit (1)", "Exited", "task: non-zero exit (1)"),
             (
                 "task: non-zero exit (137): unhealthy container (hunter2)",
-                "task: non-zero exit (137): unhealthy container",
+                "Unhealthy",
+                "task: unhealthy container",
             ),
-            ("failed to mount local volume: password=hunter2", REDACTED),
+            ("no suitable node: password=hunter2", "", REDACTED),
         ] {
-            assert_eq!(redacted(&json!({"Err": error})), json!({"Err": shown}));
-            assert_eq!(
-                redacted(&json!({"Attributes": {"error": error}})),
-                json!({"Attributes": {"error": shown}})
-            );
+            assert_eq!(redacted(&json!({"Err": error, "Cause": cause}))["Err"], shown);
+            let event = json!({"Attributes": {"error": error, "cause": cause}});
+            assert_eq!(redacted(&event)["Attributes"]["error"], shown);
         }
     }
 
@@ -259,8 +260,7 @@ mod tests {
 
     #[test]
     fn viewer_sees_why_a_job_has_failed() {
-        let obstacle =
-            serde_json::json!({"Reason": "TaskFailed", "TaskID": "a", "Error": "task: non-zero exit (1)"});
+        let obstacle = serde_json::json!({"Reason": "TaskFailed", "TaskID": "a", "Cause": "Exited", "Error": "task: non-zero exit (1)"});
         assert_eq!(parse(obstacle.to_string().as_bytes()).unwrap(), obstacle);
     }
 }

@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::*;
-use crate::command;
-use crate::label::{ALLOW, LOOPBACK_PORTS, Labels, POLICY_LABELS, Parsed, STACK, ServiceValues, UNSET};
+use crate::command::Refusal;
+use crate::command::stack::Options;
+use crate::label::{
+    ALLOW, CONFIRM_OPENING, LOOPBACK_PORTS, Labels, POLICY_LABELS, Parsed, STACK, ServiceValues,
+};
+use crate::object::Member;
 use crate::port::{Port, Protocol, PublishMode, PublishedPort};
 use crate::testing::cases;
 
 /// The values that a request can give each of the [`POLICY_LABELS`].
-const VALUES: [[&str; 3]; 4] = [
-    ["/app:80", "none", UNSET],
-    ["192.0.2.1", "none", UNSET],
-    ["example.com", "none", UNSET],
-    ["audit", "enforce", UNSET],
-];
+const VALUES: [[&str; 2]; 4] =
+    [["/app:80", "none"], ["192.0.2.1", "none"], ["example.com", "none"], ["audit", "enforce"]];
 
 fn with_automatic_rollback() -> (VirtualCluster, ServiceId) {
     updating(2, 2, UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::default() })
@@ -33,7 +33,10 @@ fn automatic_rollback_keeps_policy_and_warns() {
         .unwrap();
     until_state(&mut cluster, service, UpdateState::RollbackCompleted);
     assert_eq!(images(&cluster, service), all(GOOD, 2));
-    assert_eq!(object(&cluster, service).spec.labels[ALLOW], "/shop_*");
+    assert_eq!(
+        object(&cluster, service).spec.labels.parsed().allow.as_ref().unwrap()[0].to_string(),
+        "/shop_*"
+    );
     assert!(update(&cluster, service).message.contains("network policy or route options were kept"));
 }
 
@@ -59,15 +62,16 @@ const PORTS: [&[(u16, u16)]; 7] = [
 ];
 
 /// The values that a request can give [`LOOPBACK_PORTS`].
-const PRIVATE: [&str; 5] = ["8080/tcp", "9090/tcp", "8080/tcp,9090/tcp", UNSET, "(unset),8080/tcp"];
+const PRIVATE: [&str; 3] = ["8080/tcp", "9090/tcp", "8080/tcp,9090/tcp"];
 
 /// Replaces the image, the ports and all labels of a service, and returns whether the request was accepted. meshctl
-/// records its stack deployments, and Docker's CLI does not.
+/// deploys a stack, and Docker's CLI updates the service.
 fn replace(
     cluster: &mut VirtualCluster,
     id: ServiceId,
     (image, ports, labels): (&str, &[(u16, u16)], Labels),
-    is_recorded: bool,
+    is_deployment: bool,
+    confirms_opening: bool,
 ) -> bool {
     let old = object(cluster, id);
     let (version, mut spec) = (old.meta.version, old.spec.clone());
@@ -79,18 +83,24 @@ fn replace(
         mode: PublishMode::Ingress,
     };
     spec.endpoint.ports = ports.iter().map(port).collect();
-    let mut change = match command::update_service(&cluster.store, id, version, spec, cluster.now) {
-        Ok(change) => change,
-        Err(refusal) => {
-            assert!(refusal.to_string().contains(LOOPBACK_PORTS), "{refusal}");
-            return false;
-        }
+    spec.labels.insert(STACK.to_owned(), "shop".to_owned());
+    let result = if is_deployment {
+        let options = Options { confirms_opening, ..super::releases::options() };
+        let members = vec![Member { spec, keeps_scale: false }];
+        cluster
+            .change_stack(&options, |it| it.deploy(members, String::new()))
+            .map(drop)
+            .map_err(|it| *it.refusal)
+    } else {
+        spec.labels.extend(confirms_opening.then(|| (CONFIRM_OPENING.to_owned(), version.to_string())));
+        cluster.update_service(id, |old| *old = spec)
     };
-    if is_recorded {
-        command::record_deployment(&cluster.store, &mut change, cluster.store.index());
+    match &result {
+        Err(Refusal::Opens { .. }) => assert!(!confirms_opening),
+        Err(other) => assert!(other.to_string().contains(LOOPBACK_PORTS), "{other}"),
+        Ok(()) => {}
     }
-    cluster.commit(&change).unwrap();
-    true
+    result.is_ok()
 }
 
 /// Returns the port numbers, of the nodes and of the tasks, that are reachable only at 127.0.0.1, and the public ones.
@@ -110,14 +120,15 @@ proptest! {
     #[test]
     fn policy_changes_only_on_explicit_request(
         steps in prop::collection::vec(
-            (0..5_u8, 0..3_usize, prop::array::uniform5(0..8_usize), 0..PORTS.len(), 0..8_u64),
+            (0..5_u8, 0..3_usize, prop::array::uniform5(0..4_usize), 0..PORTS.len(), 0..8_u64, any::<bool>()),
             1..15,
         ),
     ) {
         let (mut cluster, service) = with_automatic_rollback();
+        super::releases::adopt(&mut cluster);
         let mut requested = Parsed::<ServiceValues>::default();
         let mut private = BTreeSet::new();
-        for (action, image, choices, ports, pause) in steps {
+        for (action, image, choices, ports, pause, confirms) in steps {
             match action {
                 // A rollback is refused if there is nothing to undo.
                 0 => drop(cluster.rollback_service(service)),
@@ -129,9 +140,15 @@ proptest! {
                         (0..4_usize).filter_map(|at| Some((POLICY_LABELS[at].to_owned(), chosen(at)?))).collect();
                     let (mut labels, loopback) = (rules.clone(), PRIVATE.get(choices[4]));
                     labels.extend(loopback.map(|list| (LOOPBACK_PORTS.to_owned(), (*list).to_owned())));
-                    if replace(&mut cluster, service, ([GOOD, NEXT, BAD][image], PORTS[ports], labels), action > 2) {
-                        requested.extend(rules);
-                        private.retain(|_| loopback.is_none_or(|list| !list.contains(UNSET)));
+                    let request = ([GOOD, NEXT, BAD][image], PORTS[ports], labels);
+                    if replace(&mut cluster, service, request, action > 2, confirms) {
+                        let old = std::mem::replace(&mut requested, rules.into());
+                        let enforces = |it: &Parsed<ServiceValues>, key| it.contains_key(key) && !it.parsed().audit;
+                        let is_kept = |key| !enforces(&old, key) || enforces(&requested, key);
+                        prop_assert!(confirms || POLICY_LABELS[..3].iter().copied().all(is_kept));
+                        // A public port beside a private one is an explicit request.
+                        let adds_port = PORTS[ports] == [(8080, 80), (9090, 80)] && loopback.is_some();
+                        private.retain(|port| !(confirms || (adds_port && *port == 80)));
                     }
                 }
             }
@@ -143,9 +160,7 @@ proptest! {
                 prop_assert_eq!(&rules, requested.parsed());
                 let [still_private, public] = exposure(current);
                 prop_assert!(private.is_disjoint(&public), "{private:?} became public: {:?}", current.endpoint);
-                // A task's port stays private even if it is not published for a while.
-                private.retain(|port| [80, 81].contains(port));
-                private.extend(still_private);
+                private = still_private;
             }
         }
     }

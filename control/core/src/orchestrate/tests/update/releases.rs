@@ -1,10 +1,10 @@
 //! Tests of services that are deployed together: the order of their updates, and the rollback of their stack.
 
 use super::*;
-use crate::command::{self, StackRollback};
-use crate::label::{DEPENDS_ON, UNTIL_EXIT};
+use crate::command::stack::{Options, Plan, Problem};
+use crate::label::{DEPENDS_ON, STACK, UNTIL_EXIT};
+use crate::object::Member;
 use crate::orchestrate::Obstacle;
-use crate::refusal::Refusal;
 
 /// Returns a cluster with a service that rolls back failed updates, and a second service that depends on it.
 fn stack() -> (VirtualCluster, ServiceId, ServiceId) {
@@ -17,25 +17,33 @@ fn stack() -> (VirtualCluster, ServiceId, ServiceId) {
     (cluster, web, proxy)
 }
 
-/// Gives each service its image in one stack deployment.
-fn deploy(cluster: &mut VirtualCluster, services: &[(ServiceId, &str)]) {
-    let deployment = cluster.store.index();
-    for &(id, image) in services {
-        let old = object(cluster, id);
-        let (version, mut spec) = (old.meta.version, old.spec.clone());
-        image.clone_into(&mut spec.task.container.image);
-        let mut change = command::update_service(&cluster.store, id, version, spec, cluster.now).unwrap();
-        command::record_deployment(&cluster.store, &mut change, deployment);
-        cluster.commit(&change).unwrap();
+pub(super) fn options() -> Options {
+    Options { stack: "shop".to_owned(), ..Options::default() }
+}
+
+/// Puts all services into the stack, as Docker's CLI would.
+pub(super) fn adopt(cluster: &mut VirtualCluster) {
+    for service in cluster.store.clone().services().filter(|it| it.spec.stack().is_none()) {
+        cluster
+            .update_service(service.id, |spec| spec.labels.extend([(STACK.to_owned(), options().stack)]))
+            .unwrap();
     }
 }
 
-/// Rolls back all services as one stack.
-pub(super) fn roll_back(cluster: &mut VirtualCluster) -> Result<StackRollback, Refusal> {
-    let services: Vec<_> = cluster.store.services().collect();
-    let (outcome, transaction) = command::rollback_stack(&cluster.store, &services, cluster.now)?;
-    cluster.commit(&transaction).unwrap();
-    Ok(outcome)
+/// Gives each service its image in one stack deployment.
+fn deploy(cluster: &mut VirtualCluster, services: &[(ServiceId, &str)]) {
+    adopt(cluster);
+    let members = services.iter().map(|&(id, image)| {
+        let mut spec = object(cluster, id).spec.clone();
+        image.clone_into(&mut spec.task.container.image);
+        Member { spec, keeps_scale: false }
+    });
+    let members = members.collect();
+    cluster.change_stack(&options(), |it| it.deploy(members, String::new())).unwrap();
+}
+
+pub(super) fn roll_back(cluster: &mut VirtualCluster) -> Result<Plan, Problem> {
+    cluster.change_stack(&options(), |it| it.roll_back(None))
 }
 
 #[test]
@@ -80,24 +88,26 @@ fn stack_rollback_restores_services_and_does_not_rerun_jobs() {
         |cluster: &VirtualCluster| cluster.store.service_tasks(job).map(|it| it.id).collect::<Vec<_>>();
     let before = runs(&cluster);
     let outcome = roll_back(&mut cluster).unwrap();
-    assert_eq!(outcome.restored.len(), 2);
-    assert_eq!(outcome.notes, ["migrate is a job, which is neither undone nor run again"]);
+    assert_eq!(outcome.warnings, ["migrate is a job, which is neither undone nor run again"]);
     for service in [web, proxy] {
         until_state(&mut cluster, service, UpdateState::RollbackCompleted);
         assert_eq!(images(&cluster, service), all(GOOD, 2));
     }
     assert_eq!(runs(&cluster), before);
     let again = roll_back(&mut cluster).unwrap_err().to_string();
-    assert!(again.contains("no previous deployment is recorded"), "{again}");
+    assert!(again.contains("no earlier revision"), "{again}");
 }
 
 #[test]
-fn stack_rollback_is_refused_after_service_was_edited() {
+fn stack_rollback_names_service_that_was_edited() {
     let (mut cluster, web, proxy) = stack();
     deploy(&mut cluster, &[(web, NEXT), (proxy, NEXT)]);
     set_image(&mut cluster, web, "mesh/whoami:3");
-    let refusal = roll_back(&mut cluster).unwrap_err().to_string();
-    assert!(refusal.contains("service web was changed"), "{refusal}");
+    assert_eq!(
+        roll_back(&mut cluster).unwrap().warnings,
+        ["warning: web also loses the changes that were made after revision 2"]
+    );
+    assert_eq!(object(&cluster, web).spec.task.container.image, GOOD);
 }
 
 #[test]
@@ -106,7 +116,8 @@ fn repeated_deployment_is_rolled_back_as_a_whole() {
     for _ in 0..2 {
         deploy(&mut cluster, &[(web, NEXT), (proxy, NEXT)]);
     }
-    assert_eq!(roll_back(&mut cluster).unwrap().restored.len(), 2);
+    assert_eq!(roll_back(&mut cluster).unwrap().revision, 3);
+    assert_eq!([web, proxy].map(|id| object(&cluster, id).spec.task.container.image.clone()), [GOOD; 2]);
 }
 
 #[test]
@@ -118,8 +129,8 @@ fn failed_deployment_is_rolled_back_together_with_its_retries() {
         deploy(&mut cluster, &[(other, NEXT), (web, BAD), (proxy, NEXT)]);
         until_state(&mut cluster, web, UpdateState::RollbackCompleted);
     }
-    cluster.update_service(other, |spec| spec.labels = [("a".to_owned(), "b".to_owned())].into()).unwrap();
-    assert!(roll_back(&mut cluster).unwrap().notes.iter().any(|note| note.starts_with("other also loses")));
+    cluster.update_service(other, |spec| spec.labels.extend([("a".to_owned(), "b".to_owned())])).unwrap();
+    assert!(roll_back(&mut cluster).unwrap().warnings.iter().any(|note| note.contains("other also loses")));
     assert_eq!(
         [other, web, proxy].map(|id| object(&cluster, id).spec.task.container.image.clone()),
         [GOOD; 3]
@@ -150,7 +161,7 @@ fn stack_rollback_does_not_rerun_finished_service() {
     deploy(&mut cluster, &[(seed, NEXT)]);
     cluster.run_for(secs(30));
     assert_eq!(
-        roll_back(&mut cluster).unwrap().notes,
+        roll_back(&mut cluster).unwrap().warnings,
         ["seed has finished, and is neither undone nor run again"]
     );
 

@@ -1,0 +1,204 @@
+//! Prints what a deployment or rollback has changed, and its result.
+
+use std::collections::BTreeSet;
+
+use mesh_api::engine::service::Service;
+use mesh_api::mesh::{Rollout, RolloutReason, RolloutState, ServiceEffect, StackPlan, StackStatus};
+
+use super::name::stack_path;
+use super::rm::wait_for_tasks;
+use crate::client::Client;
+use crate::commands::service::wait::{report_failure, wait_converged};
+use crate::error::CliError;
+use crate::output::Output;
+use crate::output::progress::Screen;
+use crate::output::text::printable;
+use crate::watch::watch_until;
+
+/// Describes the effect on the tasks of an existing service. Returns `None` if the service is new or up to date.
+pub fn describe_effect(effect: ServiceEffect) -> Option<&'static str> {
+    Some(match effect {
+        ServiceEffect::Created | ServiceEffect::Unchanged => return None,
+        ServiceEffect::KeepsTasks => "no task is replaced",
+        ServiceEffect::ReplacesTasks => "its tasks are replaced",
+        ServiceEffect::RunsJob => "the job runs again",
+        ServiceEffect::RetriesJob => "the job has failed and runs again",
+        ServiceEffect::RestartsTasks => "its failed tasks start again",
+        ServiceEffect::ContinuesUpdate => "its unfinished update continues",
+    })
+}
+
+/// Prints one line for each object that `plan` changes, and then its warnings.
+pub fn show_changes(plan: &StackPlan, output: &mut Output) -> Result<(), CliError> {
+    for (kind, contents) in [("secret", &plan.secrets), ("config", &plan.configs)] {
+        for content in contents.iter().filter(|it| it.is_new) {
+            output.line(&format!("Creating {kind} {}", content.version))?;
+        }
+    }
+    plan.removed.iter().try_for_each(|object| output.line(&format!("Removing {object}")))?;
+    for service in plan.services.iter().filter(|it| it.effect != ServiceEffect::Unchanged) {
+        let name = &service.spec.name;
+        output.line(&match describe_effect(service.effect) {
+            Some(effect) => format!("Updating service {name}: {effect}"),
+            None => format!("Creating service {name}"),
+        })?;
+    }
+    let mut seen = BTreeSet::new();
+    plan.warnings.iter().filter(|it| seen.insert(*it)).for_each(|warning| output.note(warning));
+    Ok(())
+}
+
+/// Prints the verdict of a command that does not wait.
+pub fn detach(stack: &str, plan: &StackPlan, output: &mut Output) -> Result<(), CliError> {
+    let state = if plan.is_unchanged { "is up to date with" } else { "is rolling out" };
+    Ok(output.line(&format!(
+        "Stack {stack} {state} revision {}; see `meshctl stack history {stack}`.",
+        plan.revision
+    ))?)
+}
+
+/// Waits for the revision of `plan` and for the tasks of the `pruned` services, and prints the verdict. Fails unless the
+/// revision runs or is held as a canary, and also after Ctrl-C.
+pub async fn wait(
+    stack: &str,
+    plan: &StackPlan,
+    pruned: &[Service],
+    quiet: bool,
+    client: &Client,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    let unknown = |why: &str| {
+        CliError::Failed(format!(
+            "Revision {} of stack {stack} {why}; see `meshctl stack history {stack}`.",
+            plan.revision
+        ))
+    };
+    let settled = async {
+        let status = follow(stack, plan.revision, quiet, client, output).await?;
+        if status.as_ref().is_some_and(|it| it.state != RolloutState::Failed) {
+            if !pruned.is_empty() {
+                wait_for_tasks(pruned, client).await?;
+            }
+            wait_converged(client, output).await?;
+        }
+        Ok::<_, CliError>(status)
+    };
+    let status = tokio::select! {
+        status = settled => status.map_err(|error| unknown(&format!("is stored, but its result is unknown ({error})")))?,
+        _ = tokio::signal::ctrl_c() => return Err(unknown("continues in the background")),
+    };
+    let status = status.ok_or_else(|| unknown("was replaced or removed before it had a result"))?;
+    if status.state == RolloutState::Failed {
+        return Err(failure(stack, plan.revision, &status, client, output).await);
+    }
+    for service in status.services.iter().filter(|it| it.reason.is_some()) {
+        let is_changed = plan
+            .services
+            .iter()
+            .any(|it| it.spec.name == service.service && it.effect != ServiceEffect::Unchanged);
+        if service.state == RolloutState::Held || (is_changed && !quiet) {
+            output.note(&format!(
+                "{}: {}",
+                service.service,
+                service.notes.first().unwrap_or(&service.message)
+            ));
+        }
+    }
+    let revision = plan.revision;
+    output.line(&match status.state {
+        RolloutState::Held => {
+            format!("Revision {revision} of stack {stack} is held, and some tasks keep their old version.")
+        }
+        _ if plan.is_unchanged => format!("Stack {stack} is up to date, and runs revision {revision}."),
+        _ => format!("Stack {stack} runs revision {revision}."),
+    })?;
+    Ok(status.addresses.iter().try_for_each(|address| output.line(&format!("  {address}")))?)
+}
+
+/// Shows what the services wait for. Returns the final status, or `None` if `revision` is no longer the current one.
+async fn follow(
+    stack: &str,
+    revision: u32,
+    quiet: bool,
+    client: &Client,
+    output: &mut Output,
+) -> Result<Option<StackStatus>, CliError> {
+    let mut screen = (output.interactive && !quiet).then(Screen::default);
+    let mut printed = BTreeSet::new();
+    let mut warnings = BTreeSet::new();
+    let ended = watch_until(client, &format!("{}?follow=1", stack_path(stack)), |status: StackStatus| {
+        warnings.extend(status.services.iter().flat_map(|it| it.warnings.clone()));
+        if status.revisions.last().is_none_or(|it| it.number != revision) {
+            return Ok(Some(None));
+        }
+        let unsettled = status.services.iter().filter(|it| !is_settled(it.state));
+        let lines: Vec<_> = unsettled.flat_map(|it| progress_lines(it, screen.is_some())).collect();
+        match &mut screen {
+            Some(screen) => screen.show(lines),
+            None => lines
+                .iter()
+                .filter(|it| !quiet && printed.insert((*it).clone()))
+                .for_each(|line| output.note(line)),
+        }
+        Ok(is_settled(status.state).then_some(Some(status)))
+    })
+    .await;
+    if let Some(screen) = screen {
+        screen.finish(output);
+    }
+    for warning in warnings {
+        output.note(&warning);
+    }
+    ended
+}
+
+fn is_settled(state: RolloutState) -> bool {
+    !matches!(state, RolloutState::InProgress | RolloutState::Monitoring)
+}
+
+fn progress_lines(rollout: &Rollout, with_counts: bool) -> Vec<String> {
+    let errors: BTreeSet<_> =
+        rollout.replicas.iter().map(|it| &it.error).filter(|it| !it.is_empty()).collect();
+    let notes = rollout.notes.iter().filter(|_| rollout.state == RolloutState::InProgress);
+    let lines = rollout.progress.iter().filter(|_| with_counts).chain(errors).chain(notes);
+    lines.map(|line| format!("{}: {}", rollout.service, printable(line))).collect()
+}
+
+/// Prints the causes of a failure and the revision that each service runs. Returns the verdict.
+async fn failure(
+    stack: &str,
+    revision: u32,
+    status: &StackStatus,
+    client: &Client,
+    output: &mut Output,
+) -> CliError {
+    for service in status.services.iter().filter(|it| it.state == RolloutState::Failed) {
+        report_failure(service, &format!("{}: ", service.service), client, output).await;
+    }
+    for service in &status.services {
+        output.note(&format!("  {}", describe_revisions(service)));
+    }
+    let next = match status.revisions.last().and_then(|it| it.parent) {
+        Some(parent) => format!(", or return to revision {parent} with `meshctl stack rollback {stack}`"),
+        None => format!("; see `meshctl stack logs {stack}`"),
+    };
+    CliError::Failed(format!(
+        "Revision {revision} of stack {stack} has failed. Fix the cause and deploy again{next}."
+    ))
+}
+
+/// Says which revisions the tasks of a service run.
+pub fn describe_revisions(rollout: &Rollout) -> String {
+    let name = |number: &Option<u32>| {
+        number.map_or("a spec that is in no revision".to_owned(), |it| format!("revision {it}"))
+    };
+    let state = match rollout.reason {
+        _ if !rollout.revisions.is_empty() => {
+            format!("runs {}", rollout.revisions.iter().map(name).collect::<Vec<_>>().join(" and "))
+        }
+        Some(RolloutReason::JobComplete | RolloutReason::Finished) => "has completed".to_owned(),
+        Some(RolloutReason::Scheduled) => "waits for its schedule".to_owned(),
+        _ => "has no running task".to_owned(),
+    };
+    format!("{} {state}", rollout.service)
+}

@@ -1,0 +1,290 @@
+//! Describes the rollouts of services and stacks. [`mesh_core::rollout`] makes the decisions.
+
+use std::collections::BTreeSet;
+
+use mesh_api::mesh::{
+    ReplicaProgress, Rollout as WireRollout, RolloutReason, RolloutState, StackRevision, StackStatus,
+};
+use mesh_core::label::START_GRACE;
+use mesh_core::object::{Revision, Service, TaskState, UpdateState};
+use mesh_core::port::{Protocol, PublishMode};
+use mesh_core::rollout::{Completion, FAILURES_MAX, Failure, Observer, Replicas, Rollout, State};
+use mesh_core::route::Scheme;
+use mesh_core::spec::{ServiceMode, ServiceSpec};
+use mesh_core::store::Store;
+use mesh_core::time::Timestamp;
+
+use crate::service_status::{canary_reason, show_cause, show_failure};
+use crate::task::error_text;
+use crate::time_text;
+
+/// Converts the `rollout` of `service`, which `observer` has computed.
+pub fn show(rollout: &Rollout<'_>, service: &Service, observer: &Observer, store: &Store) -> WireRollout {
+    let (reason, message) = result(rollout, service, store);
+    let (error, cause) = match rollout.state {
+        State::Failed(Failure::Run(run)) => {
+            (run.error.clone().unwrap_or_default(), run.cause.map(show_cause))
+        }
+        _ => {
+            rollout.failed_task().and_then(|id| store.task(id)).map(|it| show_failure(it)).unwrap_or_default()
+        }
+    };
+    let advice = "make it close its connections and exit on its stop signal, or use --init (`init: true` in a Compose \
+                  file) if it ignores that signal";
+    let killed = observer.killed(service.id);
+    let mut shown = WireRollout {
+        service: service.spec.name.to_string(),
+        state: show_state(&rollout.state),
+        reason,
+        message,
+        task_id: rollout.failed_task().map(|id| id.to_string()),
+        error,
+        cause,
+        is_rollback: rollout.is_rollback(),
+        warnings: killed
+            .map(|it| format!("warning: task {} was {}; {advice}", it.slot_name(), it.status.err))
+            .collect(),
+        ..WireRollout::default()
+    };
+    if !matches!(rollout.state, State::Complete(Completion::Scheduled | Completion::NoEligibleNode)) {
+        shown.progress = progress(rollout, service, observer);
+        shown.notes = notes(rollout, service, store);
+        shown.replicas = replicas(&rollout.replicas, store);
+    }
+    shown
+}
+
+/// Returns the status of a service that no longer exists.
+pub fn removed(name: &str) -> WireRollout {
+    WireRollout {
+        service: name.to_owned(),
+        state: RolloutState::Failed,
+        reason: Some(RolloutReason::Superseded),
+        message: format!("no such service: {name}"),
+        ..WireRollout::default()
+    }
+}
+
+fn show_state(state: &State<'_>) -> RolloutState {
+    match state {
+        State::InProgress => RolloutState::InProgress,
+        State::Monitoring => RolloutState::Monitoring,
+        State::Held => RolloutState::Held,
+        State::Complete(_) => RolloutState::Complete,
+        State::Failed(_) => RolloutState::Failed,
+    }
+}
+
+fn result(rollout: &Rollout<'_>, service: &Service, store: &Store) -> (Option<RolloutReason>, String) {
+    use RolloutReason as Reason;
+    let name = &service.spec.name;
+    let canary = service.update.as_ref().and_then(canary_reason);
+    let is_paused = service
+        .update
+        .as_ref()
+        .is_some_and(|it| matches!(it.state, UpdateState::Paused | UpdateState::RollbackPaused));
+    let (reason, message) = match &rollout.state {
+        State::InProgress => return (None, String::new()),
+        State::Monitoring | State::Held if let Some(reason) = canary => {
+            (reason, "verify: The canary is held".to_owned())
+        }
+        State::Monitoring | State::Held if is_paused => {
+            (Reason::Paused, "verify: All replicas run, but an earlier update is still paused".to_owned())
+        }
+        State::Monitoring if rollout.update.is_some() => {
+            return (None, "verify: All tasks are updated".to_owned());
+        }
+        State::Monitoring | State::Held | State::Complete(Completion::Running) => {
+            return (None, "verify: Service converged".to_owned());
+        }
+        State::Complete(Completion::Finished) => {
+            (Reason::Finished, "verify: Service has exited with status 0, and is not restarted".to_owned())
+        }
+        State::Complete(Completion::JobComplete) => (Reason::JobComplete, "job complete".to_owned()),
+        State::Complete(Completion::NoEligibleNode) => {
+            (Reason::NoEligibleNode, "verify: No node is eligible to run the service".to_owned())
+        }
+        State::Complete(Completion::Scheduled) => {
+            let next = service
+                .schedule
+                .as_ref()
+                .and_then(|it| jiff::Timestamp::from_nanosecond(it.next_run?.0.into()).ok());
+            let next = next.map_or("not scheduled".to_owned(), |at| at.to_string());
+            (Reason::Scheduled, format!("next run: {next}; `meshctl service run {name}` starts a run now"))
+        }
+        State::Failed(Failure::Paused(update)) => {
+            let what = if update.state == UpdateState::RollbackPaused { "rollback" } else { "update" };
+            (canary.unwrap_or(Reason::Paused), format!("service {what} paused: {}", update.message))
+        }
+        State::Failed(Failure::RolledBack(failure)) => {
+            (Reason::RolledBack, format!("service rolled back {failure}"))
+        }
+        State::Failed(Failure::Task(task)) => {
+            (Reason::TaskFailed, format!("task {} failed and will not be restarted", task.id))
+        }
+        State::Failed(Failure::KeepsFailing) => {
+            (Reason::KeepsFailing, format!("tasks failed {FAILURES_MAX} times shortly after starting"))
+        }
+        State::Failed(Failure::Dependency(awaited)) => {
+            let cause = store.dependency_cause(service, awaited).unwrap_or_else(|| "is not ready".to_owned());
+            let other = &awaited.service;
+            let effect = format!("existing tasks keep running, and new tasks start when {other} is ready");
+            (Reason::Dependency, format!("dependency {other} {cause}; {effect}"))
+        }
+        State::Failed(Failure::Run(_)) => (Reason::RunFailed, "the run failed".to_owned()),
+        State::Failed(Failure::Superseded) => (
+            Reason::Superseded,
+            format!("a later change has replaced this one; see `meshctl service ps {name}`"),
+        ),
+    };
+    (Some(reason), message)
+}
+
+/// Returns the counts, in the words of Docker's CLI.
+fn progress(rollout: &Rollout<'_>, service: &Service, observer: &Observer) -> Vec<String> {
+    let Replicas { done, total, stopping, ref all, .. } = rollout.replicas;
+    let plural = |count| if count == 1 { "" } else { "s" };
+    let rollback = rollout.update.filter(|_| rollout.is_rollback());
+    let mut lines = Vec::from_iter(rollback.map(|it| format!("rollback: {}", it.message)));
+    lines.push(match (total, service.spec.mode.is_job()) {
+        (None, true) => "job progress: waiting for tasks".to_owned(),
+        (None, false) => "overall progress: waiting for new tasks".to_owned(),
+        (Some(total), true) => {
+            format!("job progress: {done:>0$} out of {total} complete", total.to_string().len())
+        }
+        (Some(total), _) if rollback.is_some() => {
+            format!("overall progress: rolling back update: {done} out of {total} tasks")
+        }
+        (Some(total), _) => format!("overall progress: {done} out of {total} tasks"),
+    });
+    if let ServiceMode::ReplicatedJob { max_concurrent, .. } = service.spec.mode {
+        let active = all.iter().filter(|it| !it.is_complete() && it.current.is_some()).count();
+        let limit = total.unwrap_or(0).saturating_sub(done).min(max_concurrent as usize);
+        lines.push(format!("active tasks: {active} out of {limit} tasks"));
+    }
+    if let Some(moved) = observer.moved {
+        let so_far = if service.rebalance.is_some() { " so far" } else { "" };
+        lines.push(format!("rebalance: {moved} task{} moved{so_far}", plural(moved as usize)));
+    }
+    if stopping > 0 && total == Some(done) {
+        lines.push(format!("draining: waiting for {stopping} old task{} to stop", plural(stopping)));
+    }
+    lines
+}
+
+fn notes(rollout: &Rollout<'_>, service: &Service, store: &Store) -> Vec<String> {
+    let held = service.update.as_ref().filter(|it| it.is_held()).map(|it| it.message.clone());
+    let analysis = rollout.update.filter(|_| !rollout.is_rollback()).and_then(|it| it.analysis.as_ref());
+    let canary = held.or(analysis.map(|it| format!("canary analysis {it}")));
+    let mut tasks = rollout.replicas.all.iter().filter_map(|it| it.current);
+    let is_unready = tasks.any(|it| it.status.state == TaskState::Starting && !it.status.err.is_empty());
+    let grace = service.spec.task.container.labels.get(START_GRACE).filter(|_| is_unready);
+    let name = &service.spec.name;
+    let health = grace
+        .map(|it| format!("health: a task has at least {it} to become ready; see `meshctl logs {name}`"));
+    let awaited = rollout.awaited.as_ref().filter(|_| rollout.state == State::InProgress);
+    let dependency = awaited.map(|it| match store.dependency_cause(service, it) {
+        Some(cause) => format!("dependency: {} {cause}", it.service),
+        None => format!("dependency: waiting until {} is {}", it.service, it.condition),
+    });
+    [canary, health, dependency].into_iter().flatten().collect()
+}
+
+fn replicas(replicas: &Replicas<'_>, store: &Store) -> Vec<ReplicaProgress> {
+    let total = replicas.total.unwrap_or(0).to_string();
+    let lines = replicas.all.iter().zip(1..).filter_map(|(it, position): (_, usize)| {
+        let task = it.current.or(it.waiting).or(it.ended)?;
+        let label = match task.node.filter(|_| task.slot == 0) {
+            Some(node) => format!("{:.12}", node.to_string()),
+            None => format!("{position:>0$}/{total}", total.len()),
+        };
+        // A task that is not running yet shows why its predecessor has ended.
+        let earlier =
+            it.ended.filter(|_| task.status.state < TaskState::Running).map(|it| it.status.err.clone());
+        let error = Some(error_text(task, store)).filter(|it| !it.is_empty()).or(earlier).unwrap_or_default();
+        Some(ReplicaProgress { label, state: task.status.state.to_string(), error })
+    });
+    lines.collect()
+}
+
+/// Returns the history of `stack`, and the status of its current revision.
+pub fn show_stack(stack: &str, observer: &Observer, store: &Store, now: Timestamp) -> StackStatus {
+    let Some(revision) = store.revisions(stack).next_back() else { return StackStatus::default() };
+    let status = observer.stack_rollout(store, revision, now);
+    let services = status.members.iter().map(|it| {
+        let shown = it.service.map(|service| show(&it.rollout, service, observer, store));
+        WireRollout {
+            revisions: it.running_revisions(store).into_iter().collect(),
+            is_modified: it.is_modified(),
+            ..shown.unwrap_or_else(|| removed(it.member.spec.name.as_str()))
+        }
+    });
+    let services: Vec<_> = services.collect();
+    let state = show_state(&status.state);
+    StackStatus {
+        state,
+        reason: services.iter().find(|it| it.state == state).and_then(|it| it.reason),
+        services,
+        revisions: store.revisions(stack).map(|it| show_revision(it)).collect(),
+        addresses: status
+            .members
+            .iter()
+            .filter_map(|it| it.service)
+            .flat_map(|it| addresses(it, store))
+            .collect(),
+        is_deployer: false,
+    }
+}
+
+fn show_revision(revision: &Revision) -> StackRevision {
+    let distinct = |of: fn(&ServiceSpec) -> Vec<&String>| {
+        let all: BTreeSet<_> = revision.members.iter().flat_map(|it| of(&it.spec)).collect();
+        all.into_iter().cloned().collect()
+    };
+    StackRevision {
+        number: revision.number,
+        created_at: time_text(revision.meta.created_at),
+        user: revision.user.clone(),
+        commit: revision.commit.clone(),
+        restores: revision.restores,
+        parent: revision.parent,
+        was_abandoned: revision.was_abandoned,
+        images: distinct(|spec| vec![&spec.task.container.image]),
+        secret_names: distinct(|spec| {
+            spec.task
+                .container
+                .secrets
+                .iter()
+                .map(|it| &it.name)
+                .chain(spec.labels.parsed().routes.secrets())
+                .collect()
+        }),
+        config_names: distinct(|spec| spec.task.container.configs.iter().map(|it| &it.name).collect()),
+    }
+}
+
+/// Maximum number of published ports of one service that a stack's status lists.
+const PORTS_MAX: usize = 8;
+
+fn addresses(service: &Service, store: &Store) -> Vec<String> {
+    let [http, https] = store.gateway_ports();
+    let suffix = |port, default| if port == default { String::new() } else { format!(":{port}") };
+    let routes = service.spec.routing().routes.iter().map(|it| match it.scheme {
+        Scheme::Http => format!("http://{}{}{}", it.host, suffix(http, 80), it.path.as_str()),
+        Scheme::Https | Scheme::Both => {
+            format!("https://{}{}{}", it.host, suffix(https, 443), it.path.as_str())
+        }
+    });
+    let ports = service.endpoint.ports.iter().take(PORTS_MAX).map(|it| {
+        let is_private =
+            service.spec.labels.parsed().is_loopback_only(it.published.get(), it.protocol == Protocol::Udp);
+        let nodes = if it.mode == PublishMode::Host { "the nodes of its tasks" } else { "every node" };
+        format!(
+            "{}{}/{} on {nodes}",
+            if is_private { "127.0.0.1:" } else { "port " },
+            it.published,
+            it.protocol
+        )
+    });
+    routes.chain(ports).map(|address| format!("{}: {address}", service.spec.name)).collect()
+}

@@ -1,0 +1,353 @@
+//! Handlers that plan, deploy and roll back a stack. [`mesh_core::command::stack`] builds the transaction.
+
+use axum::Json as JsonResponse;
+use axum::extract::State;
+use futures_util::{StreamExt, stream};
+use mesh_api::engine::content::ContentSpec;
+use mesh_api::engine::service::ServiceSpec;
+use mesh_api::mesh::{
+    PlannedContent, PlannedService, ServiceEffect, StackOptions, StackPlan, StackProblem, StackRequest,
+};
+use mesh_convert::{content, network, service};
+use mesh_core::command::stack::{Deployment, Effect, Options, Plan, Problem, deployer};
+use mesh_core::command::{Refusal, create_network, set_attachable, share_volume};
+use mesh_core::id::{ConfigKind, SecretKind};
+use mesh_core::object::Member;
+use mesh_core::secret::SecretString;
+use mesh_core::spec::ServiceSpec as Spec;
+use mesh_core::store::{ContentKind, Store, Transaction};
+use mesh_core::version::NeedsUpgrade;
+use mesh_rpc::clock::now;
+use mesh_rpc::entropy::SystemEntropy;
+use mesh_runtime::images::registries::Login;
+
+use super::image_pin::{self, Pinned};
+use super::services::{change_warnings, stored_login};
+use super::stack_images;
+use crate::cluster::change::{check_own_certificates, commit};
+use crate::cluster::{ClusterApi, audit};
+use crate::docker::DockerApi;
+use crate::docker::registries::parse_login;
+use crate::error::ApiError;
+use crate::http::extract::{IsDeployer, Json, Params, Path};
+
+/// Maximum number of images that one request looks up at the same time.
+const LOOKUPS_MAX: usize = 16;
+/// Maximum number of services, networks, secrets and configs in one request.
+const OBJECTS_MAX: usize = 5000;
+/// Maximum length of a commit's description, in bytes.
+const COMMIT_MAX: usize = 80;
+
+/// Handles `POST /mesh/v1/stacks/{name}/plan`.
+///
+/// Checks the `StackRequest` in the body, and returns the `StackPlan` of its deployment. Changes nothing.
+pub async fn plan(
+    State(api): State<ClusterApi>,
+    Path(stack): Path,
+    role: IsDeployer,
+    Json(request): Json<StackRequest>,
+) -> Result<JsonResponse<StackPlan>, ApiError> {
+    let store = api.cluster.manager()?.read().await?;
+    let resolved = Resolved::new(&api, &store, options(stack, role, &request.options)?, request).await?;
+    Ok(JsonResponse(match resolved.build(&store) {
+        Ok((plan, _)) => plan,
+        Err(rejection) => StackPlan { problem: Some(rejection.problem), ..StackPlan::default() },
+    }))
+}
+
+/// Handles `POST /mesh/v1/stacks/{name}/deploy`.
+///
+/// Commits the `StackRequest` in the body as one transaction, and returns its `StackPlan` without waiting for the tasks.
+/// Fails without changing anything if an object is rejected. The body can have 20 MiB.
+pub async fn deploy(
+    State(api): State<ClusterApi>,
+    State(node): State<DockerApi>,
+    Path(stack): Path,
+    role: IsDeployer,
+    Json(request): Json<StackRequest>,
+) -> Result<JsonResponse<StackPlan>, ApiError> {
+    let replicated = api.cluster.manager()?;
+    let store = replicated.read().await?;
+    let resolved = Resolved::new(&api, &store, options(stack, role, &request.options)?, request).await?;
+    let Options { stack, is_deployer, .. } = &resolved.options;
+    if *is_deployer {
+        for (wanted, image) in resolved.request.services.iter().zip(&resolved.images) {
+            stack_images::check_origin(&node, &store, stack, wanted.image(), login_of(&image.login)).await?;
+        }
+    }
+    let plan = commit(replicated.as_ref(), |store, _| resolved.build(store).map_err(|it| it.error)).await?;
+    if *is_deployer && let Err(error) = stack_images::prune(&node, stack, 0).await {
+        tracing::warn!(%error, stack, "cannot remove the stack's old images");
+    }
+    Ok(JsonResponse(plan))
+}
+
+/// Handles `POST /mesh/v1/stacks/{name}/rollback`.
+///
+/// Deploys an earlier revision again as a new one, and returns its `StackPlan` without waiting for the tasks. The body is
+/// a `StackOptions`. Fails without changing anything if a service cannot be restored.
+///
+/// - `to`: the revision's number. The default is the `Parent` of the current revision.
+pub async fn rollback(
+    State(api): State<ClusterApi>,
+    Path(stack): Path,
+    role: IsDeployer,
+    params: Params,
+    Json(request): Json<StackOptions>,
+) -> Result<JsonResponse<StackPlan>, ApiError> {
+    let to = params.number("to")?.map(|number| u32::try_from(number).unwrap_or(u32::MAX));
+    let options = options(stack, role, &request)?;
+    let plan = commit(api.cluster.manager()?.as_ref(), |store, entropy| {
+        let plan = Deployment::new(store, &options, now(), entropy)
+            .roll_back(to)
+            .map_err(|it| Rejection::of(it).error)?;
+        Ok((show_plan(store, &plan), plan.transaction))
+    })
+    .await?;
+    Ok(JsonResponse(plan))
+}
+
+fn options(
+    stack: String,
+    IsDeployer(is_deployer): IsDeployer,
+    wanted: &StackOptions,
+) -> Result<Options, ApiError> {
+    // A stack's name is the beginning of its services' names.
+    service::name("the stack's name", &format!("{stack}_a"))?;
+    Ok(Options {
+        stack,
+        user: audit::current_user(),
+        is_deployer,
+        prune: wanted.prune,
+        confirms_opening: wanted.confirm_opening,
+    })
+}
+
+fn login_of(stored: &SecretString) -> Option<Login> {
+    Login::from_json(stored.expose()).ok().flatten()
+}
+
+/// A refused object, in the forms for a plan and for a deployment.
+struct Rejection {
+    problem: StackProblem,
+    error: ApiError,
+}
+
+impl Rejection {
+    fn new(kind: &str, name: &str, error: impl Into<ApiError>) -> Box<Self> {
+        let error = error.into();
+        let message = error.to_string();
+        let subject = if name.is_empty() { String::new() } else { format!("{kind} {name}: ") };
+        Box::new(Self {
+            error: ApiError::new(error.status(), error.code(), subject + &message),
+            problem: StackProblem { kind: kind.to_owned(), name: name.to_owned(), message, volume: None },
+        })
+    }
+
+    fn of(Problem { service, refusal }: Problem) -> Box<Self> {
+        let volume =
+            if let Refusal::VolumeConflict { name, .. } = &*refusal { Some(name.clone()) } else { None };
+        let mut rejection = match service {
+            Some(name) => Self::new("service", name.as_str(), *refusal),
+            None => Self::new("stack", "", *refusal),
+        };
+        rejection.problem.volume = volume;
+        rejection
+    }
+}
+
+/// A request whose images have been looked up.
+struct Resolved {
+    request: StackRequest,
+    options: Options,
+    /// One entry for each service.
+    images: Vec<ResolvedImage>,
+}
+
+struct ResolvedImage {
+    pinned: Pinned,
+    /// The registry credentials that the service has after the deployment.
+    login: SecretString,
+}
+
+impl Resolved {
+    async fn new(
+        api: &ClusterApi,
+        store: &Store,
+        options: Options,
+        mut request: StackRequest,
+    ) -> Result<Self, ApiError> {
+        if request.commit.len() > COMMIT_MAX || !request.commit.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(ApiError::field(
+                "Commit",
+                format!("expected at most {COMMIT_MAX} visible ASCII characters"),
+            ));
+        }
+        let StackRequest { services, networks, secrets, configs, shared_volumes, .. } = &request;
+        if services.len() + networks.len() + secrets.len() + configs.len() + shared_volumes.len()
+            > OBJECTS_MAX
+        {
+            return Err(ApiError::field(
+                "the stack",
+                format!("it has more than {OBJECTS_MAX} objects; split it"),
+            ));
+        }
+        let mut lookups = Vec::new();
+        for wanted in &mut request.services {
+            if options.is_deployer {
+                // The lookup must use neither another service's credentials nor a registry of the deployer's choice.
+                deployer::own_service(store, &options.stack, &wanted.name, wanted.image())?;
+            }
+            let lookup = request.images.remove(&wanted.name).unwrap_or_default();
+            let current = store.service_by_name(&wanted.name).map(|it| &it.spec);
+            let given = lookup.registry_auth.as_ref().map(|text| parse_login(&text.0)).transpose()?.flatten();
+            let given = given.map(|login| stored_login(&login.for_image(wanted.image())));
+            let login = given.or_else(|| current.map(|spec| spec.registry_login.clone())).unwrap_or_default();
+            lookups.push(async move {
+                ResolvedImage {
+                    pinned: image_pin::pin(api, &lookup, wanted, current, login_of(&login)).await,
+                    login,
+                }
+            });
+        }
+        let images = stream::iter(lookups).buffered(LOOKUPS_MAX).collect().await;
+        Ok(Self { request, options, images })
+    }
+
+    fn build(&self, store: &Store) -> Result<(StackPlan, Transaction), Box<Rejection>> {
+        let Self { request, options, images } = self;
+        let entropy = &mut SystemEntropy;
+        let mut deployment = Deployment::new(store, options, now(), entropy);
+        let mut add = |kind, name: &str, command: &dyn Fn(&Store) -> Result<Transaction, ApiError>| {
+            let added = command(deployment.store()).and_then(|transaction| Ok(deployment.add(transaction)?));
+            added.map_err(|error| Rejection::new(kind, name, error))
+        };
+        for wanted in &request.networks {
+            add("network", &wanted.name, &|store| {
+                Ok(create_network(store, network::spec(wanted)?, now(), &mut SystemEntropy)?.1)
+            })?;
+        }
+        for (name, value) in &request.attachable {
+            add("network", name, &|store| {
+                Ok(set_attachable(store.find_network(name).map_err(Refusal::from)?, *value, now())?)
+            })?;
+        }
+        let shared = request.shared_volumes.iter().map(String::as_str);
+        for name in shared.chain(ServiceSpec::shared_volumes(&request.services)) {
+            add("volume", name, &|store| Ok(share_volume(store, name, now())))?;
+        }
+        let secrets = put_contents::<SecretKind>(&mut deployment, &request.secrets)?;
+        let configs = put_contents::<ConfigKind>(&mut deployment, &request.configs)?;
+        let members = request.services.iter().zip(images).map(|(wanted, image)| {
+            member(deployment.store(), wanted.clone(), image, &secrets, &configs)
+                .map_err(|error| Rejection::new("service", &wanted.name, error))
+        });
+        let members = members.collect::<Result<_, _>>()?;
+        let plan = deployment.deploy(members, request.commit.clone()).map_err(Rejection::of)?;
+        NeedsUpgrade::check(&plan.transaction.to_bytes(), store.cluster_version())
+            .map_err(|refusal| ApiError::field("spec", refusal.to_string()))
+            .and_then(|()| check_own_certificates(store, &plan.store, &plan.transaction))
+            .map_err(|error| Rejection::new("stack", "", error))?;
+        let mut shown = StackPlan { secrets, configs, ..show_plan(store, &plan) };
+        shown.warnings.extend(images.iter().filter_map(|it| it.pinned.warning.clone()));
+        Ok((shown, plan.transaction))
+    }
+}
+
+fn put_contents<K: ContentKind>(
+    deployment: &mut Deployment<'_>,
+    wanted: &[ContentSpec],
+) -> Result<Vec<PlannedContent>, Box<Rejection>> {
+    let mut put = |wanted: &ContentSpec| -> Result<_, ApiError> {
+        let found = deployment.put_content::<K>(content::spec(wanted)?)?;
+        Ok(PlannedContent {
+            name: wanted.name.clone(),
+            version: found.name,
+            is_new: found.is_new,
+            changes_labels: found.changes_labels,
+        })
+    };
+    wanted
+        .iter()
+        .map(|it| put(it).map_err(|error| Rejection::new(&K::KIND.to_string(), &it.name, error)))
+        .collect()
+}
+
+fn member(
+    store: &Store,
+    mut wanted: ServiceSpec,
+    image: &ResolvedImage,
+    secrets: &[PlannedContent],
+    configs: &[PlannedContent],
+) -> Result<Member, ApiError> {
+    if let Some(container) = &mut wanted.task_template.container_spec {
+        for it in container.secrets.iter_mut().flatten() {
+            (it.secret_id, it.secret_name) = reference::<SecretKind>(store, secrets, &it.secret_name)?;
+        }
+        for it in container.configs.iter_mut().flatten() {
+            (it.config_id, it.config_name) = reference::<ConfigKind>(store, configs, &it.config_name)?;
+        }
+    }
+    wanted.adopt_route_secrets(secrets);
+    let spec = service::pinned_spec(&wanted, image.pinned.image.as_deref(), store)?;
+    let keeps_scale = wanted.mode.is_none_or(|mode| mode.replicated.is_some_and(|it| it.replicas.is_none()));
+    Ok(Member { spec: Spec { registry_login: image.login.clone(), ..spec }, keeps_scale })
+}
+
+/// Returns the ID and the name of the `planned` version of a secret or config, or else of the stored object `name`.
+fn reference<K: ContentKind>(
+    store: &Store,
+    planned: &[PlannedContent],
+    name: &str,
+) -> Result<(String, String), Refusal> {
+    let name = planned.iter().find(|it| it.name == name).map_or(name, |it| &it.version);
+    let missing = || Refusal::ReferencesMissing { kind: K::KIND, names: vec![name.to_owned()] };
+    Ok((K::table(store).by_name(name).ok_or_else(missing)?.id.to_string(), name.to_owned()))
+}
+
+fn show_plan(before: &Store, plan: &Plan) -> StackPlan {
+    let mut shown = StackPlan {
+        removed: plan.removed.iter().map(|(kind, name)| format!("{kind} {name}")).collect(),
+        warnings: plan.warnings.clone(),
+        revision: plan.revision,
+        restores: plan.restores,
+        is_unchanged: plan.transaction.writes.is_empty(),
+        ..StackPlan::default()
+    };
+    for (name, effect) in &plan.services {
+        let Some(new) = plan.store.service_by_name(name.as_str()) else { continue };
+        if *effect != Effect::Unchanged {
+            shown.warnings.extend(change_warnings(before, &plan.store, new.id));
+        }
+        shown.services.push(PlannedService {
+            spec: show_by_names(&plan.store, &new.spec),
+            current: before.service(new.id).map(|old| show_by_names(before, &old.spec)),
+            effect: match effect {
+                Effect::Created => ServiceEffect::Created,
+                Effect::Unchanged => ServiceEffect::Unchanged,
+                Effect::KeepsTasks => ServiceEffect::KeepsTasks,
+                Effect::ReplacesTasks => ServiceEffect::ReplacesTasks,
+                Effect::RunsJob => ServiceEffect::RunsJob,
+                Effect::RetriesJob => ServiceEffect::RetriesJob,
+                Effect::RestartsTasks => ServiceEffect::RestartsTasks,
+                Effect::ContinuesUpdate => ServiceEffect::ContinuesUpdate,
+            },
+        });
+    }
+    shown
+}
+
+/// Refers to networks, secrets and configs by name, because the IDs in a plan are not those of the deployment.
+fn show_by_names(store: &Store, spec: &Spec) -> ServiceSpec {
+    let mut shown = service::show_canonical(spec);
+    for attachment in shown.task_template.networks.iter_mut().flatten() {
+        if let Some(network) = attachment.target.parse().ok().and_then(|id| store.network(id)) {
+            attachment.target = network.spec.name.to_string();
+        }
+    }
+    if let Some(container) = &mut shown.task_template.container_spec {
+        container.secrets.iter_mut().flatten().for_each(|reference| reference.secret_id.clear());
+        container.configs.iter_mut().flatten().for_each(|reference| reference.config_id.clear());
+    }
+    shown
+}

@@ -1,0 +1,121 @@
+//! Derives a new revision from an earlier one.
+
+use super::{Deployment, Plan, Problem, of_service};
+use crate::command::content_references::path_of;
+use crate::content::split_version;
+use crate::label::names_route_secret;
+use crate::object::{Member, Revision, Service, TaskState};
+use crate::orchestrate::spec_change::check_references;
+use crate::refusal::Refusal;
+use crate::spec::{SecretReference, ServiceSpec};
+use crate::store::{ObjectKind, Store};
+use crate::{access, policy};
+
+impl Deployment<'_> {
+    /// Deploys the revision `to` again, or else the [parent](Revision::parent) of the current revision. The current
+    /// restrictions of access and the current secrets stay, and no job or finished service runs again.
+    ///
+    /// Fails as [`Self::deploy`] does, and if the revision is not kept or needs a deleted secret or config.
+    pub fn roll_back(mut self, to: Option<u32>) -> Result<Plan, Problem> {
+        let stack = &self.options.stack;
+        let refuse =
+            |reason: &str| Refusal::CannotRollBack { stack: stack.clone(), reason: reason.to_owned() };
+        let current = self.before.revisions(stack).next_back();
+        let current =
+            current.ok_or_else(|| refuse("it has no revisions; only `meshctl stack deploy` records them"))?;
+        let choose = format!("choose one from `meshctl stack history {stack}` with --to");
+        let number = to
+            .or(current.parent)
+            .ok_or_else(|| refuse(&format!("no earlier revision has worked; {choose}")))?;
+        let target = self.before.revisions(stack).find(|it| it.number == number);
+        let target = target.ok_or_else(|| refuse(&format!("revision {number} is not kept; {choose}")))?;
+        let mut members = Vec::new();
+        for member in &target.members {
+            let name = &member.spec.name;
+            let Some(member) = self.restored(member, current).map_err(of_service(name))? else { continue };
+            check_references(self.before, &member.spec.task).map_err(|refusal| {
+                refuse(&format!(
+                    "service {name} of revision {number} needs something that was deleted ({refusal})"
+                ))
+            })?;
+            members.push(member);
+        }
+        let commit = target.commit.clone();
+        self.finish(Revision {
+            members,
+            commit,
+            parent: target.parent,
+            restores: Some(number),
+            ..Revision::default()
+        })
+    }
+
+    /// Returns `member` with the parts that a rollback leaves as they are, or `None` for a job that no longer exists.
+    fn restored(&mut self, member: &Member, revision: &Revision) -> Result<Option<Member>, Refusal> {
+        let store = self.before;
+        let name = &member.spec.name;
+        let warnings = &mut self.plan.warnings;
+        let service =
+            store.service_by_name(name.as_str()).filter(|it| it.spec.stack() == member.spec.stack());
+        let is_job = member.spec.mode.is_job() && member.spec.labels.parsed().schedule.is_none();
+        let is_changed = service.is_none_or(|it| member.applied_to(&it.spec) != it.spec);
+        if is_changed && (is_job || service.is_some_and(|it| has_finished(store, it, member))) {
+            let what = if is_job { "is a job, which" } else { "has finished, and" };
+            warnings.push(format!("{name} {what} is neither undone nor run again"));
+            return Ok(service.map(|it| Member { spec: it.spec.clone(), ..*member }));
+        }
+        let mut spec = member.spec.clone();
+        keep_secrets(store, service.map(|it| &it.spec), &mut spec, warnings);
+        if let Some(Service { spec: current, .. }) = service.map(AsRef::as_ref) {
+            spec = access::keep_restrictions(current, &spec, policy::default_mode(store))?;
+            spec.registry_login.clone_from(&current.registry_login);
+            let mut recorded = store.revisions(&self.options.stack).filter_map(|it| it.member(name.as_str()));
+            if is_changed && !recorded.any(|it| it.applied_to(current) == *current) {
+                warnings.push(format!(
+                    "warning: {name} also loses the changes that were made after revision {}",
+                    revision.number
+                ));
+            }
+        }
+        warnings.extend(access::rollback_warnings(&member.spec, &spec));
+        Ok(Some(Member { spec, ..*member }))
+    }
+}
+
+/// Returns whether `service` has exited successfully, unless `member` is known to have been a server.
+fn has_finished(store: &Store, service: &Service, member: &Member) -> bool {
+    let spec = member.applied_to(&service.spec).task;
+    let last =
+        store.service_tasks(service.id).filter(|it| it.spec.is_equivalent(&spec)).max_by_key(|it| it.age());
+    store.finished_replicas(service) > 0 && last.is_none_or(|task| task.status.state == TaskState::Complete)
+}
+
+/// Replaces each secret of `spec` with the one that `current` has at the same path, or else with its newest version.
+/// The old value may have leaked, or may no longer be accepted.
+fn keep_secrets(
+    store: &Store,
+    current: Option<&ServiceSpec>,
+    spec: &mut ServiceSpec,
+    warnings: &mut Vec<String>,
+) {
+    let path = |it: &SecretReference| path_of(ObjectKind::Secret, &it.file);
+    let newest = |name: &str| store.secrets().versions(split_version(name).0).into_values().next_back();
+    for old in &mut spec.task.container.secrets {
+        let present =
+            current.iter().flat_map(|it| &it.task.container.secrets).find(|it| path(it) == path(old));
+        let kept = present.map_or_else(|| newest(&old.name), |it| store.secrets().get(it.secret));
+        if let Some(kept) = kept.filter(|it| it.id != old.secret) {
+            warnings.push(format!(
+                "{} keeps the secret {}, which has replaced {}",
+                spec.name, kept.spec.name, old.name
+            ));
+            old.secret = kept.id;
+            old.name = kept.spec.name.to_string();
+        }
+    }
+    let of_routes = spec.labels.iter().filter(|(key, name)| names_route_secret(key, name));
+    let of_routes: Vec<_> = of_routes
+        .filter_map(|(key, name)| Some((key.clone(), newest(name)?.spec.name.to_string())))
+        .collect();
+    spec.labels.extend(of_routes);
+}

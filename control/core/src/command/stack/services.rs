@@ -1,0 +1,196 @@
+//! Writes the services of a deployment.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::{Deployment, Problem, of_service};
+use crate::command::service::{check_replacement, create_service, replace_spec, restore_previous};
+use crate::label::{Declared, Routes, route_option};
+use crate::object::{Member, Revision, Service, UpdateState};
+use crate::orchestrate::spec_change::is_unreleased;
+use crate::refusal::Refusal;
+use crate::spec::{ServiceMode, ServiceSpec};
+use crate::store::{Expect, Key, Object, ObjectKind, Store, Transaction, Write};
+
+/// The effect of a deployment on a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Effect {
+    Created,
+    Unchanged,
+    /// The service changes without a rolling update.
+    KeepsTasks,
+    ReplacesTasks,
+    RunsJob,
+    /// The job is unchanged, but runs again because it has failed.
+    RetriesJob,
+    /// Replicas that have used up their restart attempts start again.
+    RestartsTasks,
+    /// The spec stays the same, and the deployment takes over an unfinished update.
+    ContinuesUpdate,
+}
+
+impl Deployment<'_> {
+    /// Fails if a service is listed twice or belongs to something else, or if the stack would have no service.
+    pub(super) fn check_names(&self, revision: &Revision) -> Result<(), Problem> {
+        if revision.members.is_empty() {
+            return Err(Refusal::invalid(
+                "stack",
+                "it has no services; to remove a stack, use `meshctl stack rm`",
+            )
+            .into());
+        }
+        let mut seen = BTreeSet::new();
+        for name in revision.members.iter().map(|it| &it.spec.name) {
+            let owner = self.before.service_by_name(name.as_str()).map(|it| it.spec.stack());
+            if !seen.insert(name) || owner.is_some_and(|it| it != Some(&self.options.stack)) {
+                return Err(of_service(name)(Refusal::NameTaken {
+                    kind: ObjectKind::Service,
+                    name: name.to_string(),
+                }));
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes or names the stack's services that `revision` does not have.
+    pub(super) fn leave_or_prune(&mut self, revision: &Revision) -> Result<(), Problem> {
+        let services = self.before.stack_services(&self.options.stack);
+        for orphan in services.filter(|it| revision.member(it.spec.name.as_str()).is_none()) {
+            let name = &orphan.spec.name;
+            if self.options.prune {
+                self.write(Write::Delete { key: Key::Service(orphan.id), expect: Expect::Any })?;
+                self.plan.removed.push((ObjectKind::Service, name.to_string()));
+                continue;
+            }
+            for Member { spec, .. } in &revision.members {
+                check_single_writer(self.before, orphan, spec).map_err(of_service(&spec.name))?;
+            }
+            self.plan.warnings.push(format!(
+                "warning: service {name} is not part of this revision, but stays; to remove it, add --prune"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Takes the routes and ports from those `later` services that hold one which `spec` needs. Each gets its own back
+    /// when it is written, so that only the final state must be free of conflicts.
+    pub(super) fn release_claims(&mut self, spec: &ServiceSpec, later: &[Member]) -> Result<(), Refusal> {
+        loop {
+            let store = self.store();
+            let route_owner = store.route_conflict(spec).map(|(_, owner)| &owner.name);
+            let holds = |old: &ServiceSpec, new: &ServiceSpec| {
+                route_owner == Some(&old.name)
+                    || spec.endpoint.ports.iter().any(|port| old.publishes(*port) && !new.publishes(*port))
+            };
+            let holder = later.iter().find_map(|Member { spec: new, .. }| {
+                store.service_by_name(new.name.as_str()).filter(|old| holds(&old.spec, new))
+            });
+            let Some(mut holder) = holder.map(|it| Service::clone(it)) else { return Ok(()) };
+            holder.spec.endpoint.ports.clear();
+            holder.endpoint.ports.clear();
+            let is_route = |key: &str| Routes::declaration(key).is_some() || route_option(key).is_some();
+            holder.spec.labels.edit(|labels| labels.retain(|key, _| !is_route(key)));
+            self.write(Write::update(holder.into()))?;
+        }
+    }
+
+    /// Adds `transaction`, whose first write is a service. That service follows the pruned services whose data it takes.
+    fn add_service(&mut self, mut transaction: Transaction) -> Result<(), Refusal> {
+        if let Some(Write::Put { object: Object::Service(service), .. }) = transaction.writes.first_mut() {
+            let Service { spec, release, directory_pins, .. } = Arc::make_mut(service);
+            release.predecessors.retain(|id| self.before.service_tasks(*id).next().is_some());
+            let pruned = self
+                .before
+                .stack_services(&self.options.stack)
+                .filter(|it| self.store().service(it.id).is_none());
+            for old in
+                pruned.filter(|it| !it.spec.task.written_sources().is_disjoint(&spec.task.written_sources()))
+            {
+                release.predecessors.push(old.id);
+                if directory_pins.is_empty() {
+                    directory_pins.clone_from(&old.directory_pins);
+                }
+            }
+        }
+        self.add(transaction)
+    }
+
+    pub(super) fn put_service(&mut self, member: &Member, is_rollback: bool) -> Result<Effect, Refusal> {
+        let store = &self.plan.store;
+        let Some(old) = self.before.service_by_name(member.spec.name.as_str()) else {
+            let (_, transaction) = create_service(store, member.spec.clone(), self.now, self.entropy)?;
+            return self.add_service(transaction).map(|()| Effect::Created);
+        };
+        let mut spec = member.applied_to(&old.spec);
+        if member.keeps_scale && spec.mode == (ServiceMode::Replicated { replicas: 0 }) {
+            self.plan.warnings.push(format!(
+                "warning: service {} stays scaled to 0; see `meshctl service scale`",
+                spec.name
+            ));
+        }
+        let retries_job = !is_rollback
+            && spec.mode.is_job()
+            && spec.task.is_equivalent(&old.spec.task)
+            && store.failed_task(old).is_some();
+        spec.task.force_update = spec.task.force_update.wrapping_add(retries_job.into());
+        let transaction = if is_rollback && spec != old.spec {
+            check_replacement(store, old, &mut spec)?;
+            restore_previous(
+                store,
+                &Service { previous_spec: Some(Box::new(spec)), ..Service::clone(old) },
+                self.now,
+            )?
+        } else {
+            replace_spec(store, old, spec, self.now)?
+        };
+        let effect = if retries_job { Effect::RetriesJob } else { effect(self.before, old, &transaction) };
+        if effect != Effect::Unchanged || self.written.contains(&Key::Service(old.id)) {
+            self.add_service(transaction)?;
+        }
+        Ok(effect)
+    }
+}
+
+/// Returns the effect of `transaction`, whose first write updates the service `old`.
+fn effect(store: &Store, old: &Service, transaction: &Transaction) -> Effect {
+    let [Write::Put { object: Object::Service(new), .. }, others @ ..] = &transaction.writes[..] else {
+        return Effect::Unchanged;
+    };
+    let is_same = old.spec == new.spec;
+    let starts_update =
+        new.spec_version != old.spec_version && new.update.as_ref().is_some_and(|it| it.slots > 0);
+    if old.job.map(|job| job.iteration) != new.job.map(|job| job.iteration) {
+        Effect::RunsJob
+    } else if starts_update && !(is_same && old.canary().is_some()) {
+        Effect::ReplacesTasks
+    } else if others.iter().any(|it| matches!(it.key(), Some(Key::Task(_)))) {
+        Effect::RestartsTasks
+    } else if !is_same || !others.is_empty() {
+        Effect::KeepsTasks
+    } else if is_unreleased(store, old)
+        || old.update.as_ref().is_some_and(|it| it.state == UpdateState::RollbackPaused)
+    {
+        Effect::ContinuesUpdate
+    } else {
+        Effect::Unchanged
+    }
+}
+
+/// Fails if `spec` begins to write to a volume or directory of `orphan`, as when a database's service is renamed.
+fn check_single_writer(store: &Store, orphan: &Service, spec: &ServiceSpec) -> Result<(), Refusal> {
+    let is_scaled =
+        matches!(orphan.spec.mode, ServiceMode::Replicated { replicas: 1.. } | ServiceMode::Global);
+    let is_active = is_scaled || store.service_tasks(orphan.id).any(|task| !task.status.state.is_final());
+    let known = store
+        .service_by_name(spec.name.as_str())
+        .map(|it| it.spec.task.written_sources())
+        .unwrap_or_default();
+    let shared = &(&spec.task.written_sources() - &known) & &orphan.spec.task.written_sources();
+    let Some(source) = shared.first().filter(|_| is_active) else { return Ok(()) };
+    let reason = format!(
+        "service {} still writes to {source}, and a second writer could corrupt the data; add --prune to remove that \
+         service first, or keep it in the files",
+        orphan.spec.name
+    );
+    Err(Refusal::invalid("mounts", reason))
+}

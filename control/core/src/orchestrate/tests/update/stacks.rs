@@ -1,0 +1,149 @@
+//! Tests of a stack's revisions, and of the checks that concern a whole stack.
+
+use super::releases::{options, roll_back};
+use super::*;
+use crate::command::stack::{Deployment, Options, Plan, Problem, REVISIONS_MAX};
+use crate::label::HTTP;
+use crate::object::Member;
+use crate::port::{Port, Protocol, PublishMode, PublishedPort};
+use crate::rollout::{Failure, Observer, State};
+use crate::spec::{Mount, MountSource, Propagation};
+use crate::testing::Seeded;
+
+fn member(name: &str, image: &str) -> Member {
+    let mut spec = service_spec(name, 1);
+    image.clone_into(&mut spec.task.container.image);
+    spec.update.failure_action = FailureAction::Rollback;
+    Member { spec, keeps_scale: true }
+}
+
+fn deploy_with(cluster: &mut VirtualCluster, options: &Options, members: &[Member]) -> Result<Plan, Problem> {
+    let plan = cluster.change_stack(options, |it| it.deploy(members.into(), String::new()));
+    cluster.run_for(secs(30));
+    plan
+}
+
+fn deploy(cluster: &mut VirtualCluster, members: &[Member]) -> Plan {
+    deploy_with(cluster, &options(), members).unwrap()
+}
+
+fn named<'a>(cluster: &'a VirtualCluster, name: &str) -> &'a Service {
+    cluster.store.service_by_name(name).unwrap()
+}
+
+#[test]
+fn repeated_rollbacks_walk_back_and_keep_manual_scale() {
+    let mut cluster = VirtualCluster::new(1, 1);
+    for image in ["a:1", "a:2", "a:3"] {
+        deploy(&mut cluster, &[member("app", image)]);
+    }
+    let app = named(&cluster, "app").id;
+    cluster.scale_service(app, 3).unwrap();
+    assert_eq!(deploy(&mut cluster, &[member("app", "a:3")]).transaction.writes, []);
+    for image in ["a:2", "a:1"] {
+        roll_back(&mut cluster).unwrap();
+        cluster.run_for(secs(30));
+        assert_eq!(images(&cluster, app), all(image, 3));
+    }
+    roll_back(&mut cluster).unwrap_err();
+    assert_eq!(cluster.change_stack(&options(), |it| it.roll_back(Some(3))).unwrap().revision, 6);
+    assert_eq!(named(&cluster, "app").spec.task.container.image, "a:3");
+    let restored = crate::store::Store::from_snapshot(&cluster.store.to_snapshot()).unwrap();
+    assert_eq!((restored.revisions("shop").count(), restored.stack_services("shop").count()), (6, 1));
+    cluster.remove_service(app).unwrap();
+    assert_eq!(cluster.store.revisions("shop").count(), 0);
+}
+
+#[test]
+fn failed_revisions_are_reported_and_never_displace_the_last_good_one() {
+    let (mut cluster, _) = updating(1, 1, UpdateConfig::default());
+    deploy(&mut cluster, &[member("app", GOOD), member("other", GOOD)]);
+    for attempt in 2..=15 {
+        deploy(&mut cluster, &[member("app", BAD), member("other", &format!("other:{attempt}"))]);
+    }
+    let store = &cluster.store;
+    assert_eq!(store.revisions("shop").count(), REVISIONS_MAX);
+    let last = store.revisions("shop").next_back().unwrap();
+    let status = Observer::new(last.since).stack_rollout(store, last, cluster.now);
+    assert!(matches!(status.state, State::Failed(Failure::RolledBack(_))), "{:?}", status.state);
+    let running: Vec<_> = status.members.iter().flat_map(|it| it.running_revisions(store)).collect();
+    assert_eq!(running, [Some(1), Some(15)]);
+    assert_eq!(roll_back(&mut cluster).unwrap().restores, Some(1));
+}
+
+#[test]
+fn concurrent_deployment_conflicts_even_on_another_service() {
+    let mut cluster = VirtualCluster::new(1, 1);
+    deploy(&mut cluster, &[member("a", GOOD), member("b", GOOD)]);
+    let members = vec![member("a", NEXT), member("b", GOOD)];
+    let late = Deployment::new(&cluster.store, &options(), cluster.now, &mut Seeded(9))
+        .deploy(members, String::new());
+    deploy(&mut cluster, &[member("a", GOOD), member("b", NEXT)]);
+    assert!(cluster.commit(&late.unwrap().transaction).is_err());
+    assert_eq!(named(&cluster, "a").spec.task.container.image, GOOD);
+}
+
+#[test]
+fn services_swap_routes_and_ports() {
+    let mut cluster = VirtualCluster::new(2, 1);
+    let public = |name, number| {
+        let mut member = member(name, GOOD);
+        member.spec.labels.insert(HTTP.to_owned(), format!("host{number}:80"));
+        let published = Port::new(number);
+        member.spec.endpoint.ports = vec![PublishedPort {
+            published,
+            target: Port::MIN,
+            protocol: Protocol::Tcp,
+            mode: PublishMode::Ingress,
+        }];
+        member
+    };
+    deploy(&mut cluster, &[public("a", 81), public("b", 82)]);
+    let tasks = ids(&cluster.live(named(&cluster, "b").id));
+    deploy_with(&mut cluster, &options(), &[public("a", 82), public("b", 82)]).unwrap_err();
+    deploy(&mut cluster, &[public("a", 82), public("b", 81)]);
+    cluster.check_assignments();
+    assert_eq!(named(&cluster, "b").endpoint.ports[0].published.get(), 81);
+    assert_eq!(ids(&cluster.live(named(&cluster, "b").id)), tasks);
+    roll_back(&mut cluster).unwrap();
+    assert_eq!(named(&cluster, "b").spec.labels[HTTP], "host82:80");
+}
+
+#[test]
+fn renamed_service_does_not_become_a_second_writer() {
+    let mut cluster = VirtualCluster::new(1, 1);
+    let database = |name| {
+        let mut member = member(name, GOOD);
+        let source = MountSource::Bind {
+            path: "/srv/db".to_owned(),
+            propagation: Propagation::default(),
+            create: false,
+        };
+        member.spec.task.container.options.mounts =
+            vec![Mount { target: "/data".to_owned(), read_only: false, source }];
+        member
+    };
+    deploy(&mut cluster, &[database("db")]);
+    let refusal = deploy_with(&mut cluster, &options(), &[database("postgres")]).unwrap_err();
+    assert!(refusal.to_string().contains("service db still writes to /srv/db"), "{refusal}");
+    let pruning = Options { prune: true, ..options() };
+    cluster.change_stack(&pruning, |it| it.deploy(vec![database("postgres")], String::new())).unwrap();
+    let postgres = named(&cluster, "postgres").id;
+    let has_started = cluster.run_until(secs(30), |cluster| {
+        let writers = cluster
+            .store
+            .tasks()
+            .filter(|it| (TaskState::Starting..=TaskState::Running).contains(&it.status.state));
+        assert!(writers.count() <= 1);
+        !images(cluster, postgres).is_empty()
+    });
+    assert!(has_started.is_some());
+    assert!(roll_back(&mut cluster).unwrap_err().to_string().contains("postgres still writes"));
+}
+
+#[test]
+fn stack_does_not_take_over_a_service_by_its_name() {
+    let (mut cluster, _) = updating(1, 1, UpdateConfig::default());
+    let refusal = deploy_with(&mut cluster, &options(), &[member("web", NEXT)]).unwrap_err();
+    assert!(refusal.to_string().contains("already exists"), "{refusal}");
+}
