@@ -36,7 +36,7 @@ impl Store {
         let mut writer = self.lock()?;
         let loaded: Vec<_> = images
             .iter()
-            .map(|image| add_layers(&mut writer, &archive, image, &space))
+            .map(|image| add_layers(&mut writer, &archive, image, &space, &|_| true))
             .collect::<Result<_, _>>()?;
         writer.commit(&loaded)?;
         Ok(loaded.into_iter().map(|image| Loaded { id: image.id, references: image.references }).collect())
@@ -51,6 +51,16 @@ impl Store {
     ///
     /// Fails if the archive is invalid, does not contain exactly one image, or does not match the digest.
     pub fn receive(&self, archive: impl Read, wanted: &str) -> Result<Loaded, ImageError> {
+        self.receive_reusing(archive, wanted, &|_| true)
+    }
+
+    /// Works like [`Self::receive`], but the archive must contain even a stored layer unless `may_reuse` accepts it.
+    pub fn receive_reusing(
+        &self,
+        archive: impl Read,
+        wanted: &str,
+        may_reuse: &dyn Fn(Digest) -> bool,
+    ) -> Result<Loaded, ImageError> {
         let expected = wanted.split_once('@').and_then(|(_, id)| id.parse::<Digest>().ok());
         let space = FreeSpace::at(&self.dir)?;
         let archive = Archive::index(spool(archive, &self.drafts(), &space)?)?;
@@ -73,7 +83,8 @@ impl Store {
             None => vec![normalize(wanted)?],
         };
         let mut writer = self.lock()?;
-        let new = NewImage { references, chain, ..add_layers(&mut writer, &archive, image, &space)? };
+        let new =
+            NewImage { references, chain, ..add_layers(&mut writer, &archive, image, &space, may_reuse)? };
         writer.commit(std::slice::from_ref(&new))?;
         Ok(Loaded { id: new.id, references: new.references })
     }
@@ -123,11 +134,12 @@ fn add_layers(
     archive: &Archive,
     image: &Manifest,
     space: &FreeSpace,
+    may_reuse: &dyn Fn(Digest) -> bool,
 ) -> Result<NewImage, ImageError> {
     let layers = diff_ids(&image.config, image.layers.len())
         .map_err(|error| ImageError::archive(error.to_string()))?;
     for (file, expected) in image.layers.iter().zip(&layers) {
-        if !writer.has_layer(*expected) {
+        if !writer.has_layer(*expected) || !may_reuse(*expected) {
             writer.add_layer(archive.open(file)?, *expected, space)?;
         }
     }

@@ -57,6 +57,17 @@ pub trait Images: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Loads an image as [`Images::receive`] does. The archive may omit only the layers in `_known`, so that the sender
+    /// cannot obtain a layer by naming its digest.
+    async fn receive_without(
+        &self,
+        _known: BTreeSet<Digest>,
+        archive: Receiver,
+        wanted: &str,
+    ) -> Result<Loaded, RuntimeError> {
+        self.receive(archive, wanted).await
+    }
+
     /// Streams an archive of the images in `names`, as [`Images::save`] does. The archive may omit the layers in
     /// `_known`, which the receiving node already has.
     async fn save_without(

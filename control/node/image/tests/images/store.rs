@@ -245,6 +245,7 @@ fn image_transfer_omits_layers_that_receiver_already_has() {
     let known = |store: &Store| store.layers().unwrap();
     store.save_without(known(&other), &["app:1".to_owned()], &mut archive).unwrap();
     other.receive(archive.as_slice(), "app:1").unwrap();
+    other.receive_reusing(archive.as_slice(), "app:1", &|_| false).unwrap();
     assert_eq!(known(&other), [Digest::of(&base), Digest::of(&top)].into());
 
     let change = ["ENV RELEASE=2".to_owned()];
@@ -253,6 +254,7 @@ fn image_transfer_omits_layers_that_receiver_already_has() {
     archive.clear();
     store.save_without(known(&other), &["app:2".to_owned()], &mut archive).unwrap();
     assert!(archive.len() < base.len());
+    other.receive_reusing(archive.as_slice(), "app:2", &|_| false).unwrap_err();
     assert_eq!(other.receive(archive.as_slice(), "app:2").unwrap().id, next);
 }
 

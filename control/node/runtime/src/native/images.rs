@@ -82,6 +82,17 @@ impl Images for NativeImages {
         self.with(move |store| Ok(store.receive(archive, &wanted)?)).await
     }
 
+    async fn receive_without(
+        &self,
+        known: BTreeSet<Digest>,
+        archive: Receiver,
+        wanted: &str,
+    ) -> Result<Loaded, RuntimeError> {
+        let wanted = wanted.to_owned();
+        self.with(move |store| Ok(store.receive_reusing(archive, &wanted, &|layer| known.contains(&layer))?))
+            .await
+    }
+
     async fn import(&self, root: Receiver, import: Import) -> Result<Loaded, RuntimeError> {
         self.with(move |store| {
             Ok(store.import(root, import.reference.as_deref(), &import.changes, &import.message)?)

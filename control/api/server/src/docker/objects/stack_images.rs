@@ -74,7 +74,15 @@ pub async fn upload(
     let is_new = images.inspect(&id.to_string()).await.is_err();
     let reference = format!("{REPOSITORY}@{id}");
     let body = Body::new(Limited::new(body, UPLOAD_MAX));
-    let loaded = api.image_uploads.stream_to(body, |archive| images.receive(archive, &reference)).await?;
+    let mut known = BTreeSet::new();
+    for image in of_stack(&api, &stack).await? {
+        let layers = describe(images.inspect(&image.id.to_string()).await?).root_fs.layers;
+        known.extend(layers.iter().filter_map(|it| it.parse::<Digest>().ok()));
+    }
+    let loaded = api
+        .image_uploads
+        .stream_to(body, |archive| images.receive_without(known, archive, &reference))
+        .await?;
     if of_stack(&api, &stack).await?.iter().any(|image| image.id == id) {
         return Ok(StatusCode::CREATED);
     }
