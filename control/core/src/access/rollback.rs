@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use mesh_policy::Label;
 use mesh_route::{Route, Scheme};
 
-use super::{is_private, opened_ports, opened_routes, openings};
+use super::{enforces, is_private, opened_ports, opened_routes, openings};
 use crate::label::{self, ACCESS_OPTIONS, LOOPBACK_PORTS, Labels, Mode, OFF, POLICY_LABELS, STACK};
 use crate::label::{is_access_option, route_option};
 use crate::port::PublishedPort;
@@ -20,8 +21,9 @@ pub(crate) fn keep_restrictions(
     default: Mode,
 ) -> Result<ServiceSpec, Refusal> {
     let mut spec = previous.clone();
+    let kept = kept_policy_labels(current, previous, default);
     // The names in rules are relative to the stack.
-    copy(current, &mut spec, |key| POLICY_LABELS.contains(&key) || key == STACK);
+    copy(current, &mut spec, |key| kept.contains(&key) || key == STACK);
     keep_private_ports(current, &mut spec);
     if restrictions(current).next().is_some() {
         spec = with_access_options(current, &spec).unwrap_or_else(|| with_current_routes(current, &spec));
@@ -33,13 +35,28 @@ pub(crate) fn keep_restrictions(
     }
 }
 
+/// Returns the labels that stay as in `current`. A port or route that returns must not return without its restriction.
+fn kept_policy_labels(current: &ServiceSpec, previous: &ServiceSpec, default: Mode) -> Vec<&'static str> {
+    let has_more = previous.endpoint.ports.iter().any(|it| !current.endpoint.ports.contains(it))
+        || previous.routing().routes.iter().any(|it| current.route_like(it).is_none());
+    if has_more && enforces(previous, Label::Clients, default) && !enforces(current, Label::Clients, default)
+    {
+        Label::ALL.into_iter().filter(|it| enforces(current, *it, default)).map(Label::key).collect()
+    } else {
+        POLICY_LABELS.into()
+    }
+}
+
 /// Returns a warning for each label that a rollback to `previous` has not restored in the spec `restored`.
 pub fn rollback_warnings(previous: &ServiceSpec, restored: &ServiceSpec) -> Vec<String> {
     let keys: BTreeSet<_> = previous.labels.keys().chain(restored.labels.keys()).collect();
     let kept = keys.into_iter().filter(|key| previous.labels.get(*key) != restored.labels.get(*key));
     let describe = |key| match restored.labels.get(key) {
         Some(value) => format!("warning: the rollback keeps {key}={value:?} on {}", restored.name),
-        None => format!("warning: the rollback does not restore {key} on {}", restored.name),
+        None => format!(
+            "warning: the rollback does not restore {key} on {}; set it again if you need it",
+            restored.name
+        ),
     };
     kept.map(describe).collect()
 }

@@ -8,7 +8,7 @@ use super::*;
 use crate::command::Refusal;
 use crate::command::stack::Options;
 use crate::label::{
-    ALLOW, CONFIRM_OPENING, LOOPBACK_PORTS, Labels, POLICY_LABELS, Parsed, STACK, ServiceValues,
+    ALLOW, CLIENTS, CONFIRM_OPENING, LOOPBACK_PORTS, Labels, POLICY_LABELS, Parsed, STACK, ServiceValues,
 };
 use crate::object::Member;
 use crate::port::{Port, Protocol, PublishMode, PublishedPort};
@@ -114,6 +114,17 @@ fn exposure(service: &Service) -> [BTreeSet<u16>; 2] {
     [&private - &public, public]
 }
 
+#[test]
+fn rollback_restores_port_only_with_its_restriction() {
+    let (mut cluster, id) = with_automatic_rollback();
+    let labels = [(CLIENTS.to_owned(), "none".to_owned())].into();
+    assert!(replace(&mut cluster, id, (GOOD, PORTS[0], labels), false, true));
+    cluster.run_for(secs(30));
+    assert!(replace(&mut cluster, id, (GOOD, &[], Labels::new()), false, true));
+    cluster.rollback_service(id).unwrap();
+    assert_eq!(object(&cluster, id).spec.labels[CLIENTS], "none");
+}
+
 proptest! {
     #![proptest_config(cases(100))]
 
@@ -127,6 +138,7 @@ proptest! {
         let (mut cluster, service) = with_automatic_rollback();
         super::releases::adopt(&mut cluster);
         let mut requested = Parsed::<ServiceValues>::default();
+        let enforces = |it: &Parsed<ServiceValues>, key| it.contains_key(key) && !it.parsed().audit;
         let mut private = BTreeSet::new();
         for (action, image, choices, ports, pause, confirms) in steps {
             match action {
@@ -143,7 +155,6 @@ proptest! {
                     let request = ([GOOD, NEXT, BAD][image], PORTS[ports], labels);
                     if replace(&mut cluster, service, request, action > 2, confirms) {
                         let old = std::mem::replace(&mut requested, rules.into());
-                        let enforces = |it: &Parsed<ServiceValues>, key| it.contains_key(key) && !it.parsed().audit;
                         let is_kept = |key| !enforces(&old, key) || enforces(&requested, key);
                         prop_assert!(confirms || POLICY_LABELS[..3].iter().copied().all(is_kept));
                         // A public port beside a private one is an explicit request.
@@ -156,6 +167,14 @@ proptest! {
             for pause in [0, pause] {
                 cluster.run_for(secs(pause));
                 let current = object(&cluster, service);
+                // A rollback has restored a port together with its restriction.
+                if enforces(&current.spec.labels, CLIENTS) && !enforces(&requested, CLIENTS) {
+                    let mut labels = current.spec.labels.to_map();
+                    labels.retain(|key, _| POLICY_LABELS.contains(&key.as_str()));
+                    let is_kept = |key| !enforces(&requested, key) || labels.get(key) == requested.get(key);
+                    prop_assert!(!current.endpoint.ports.is_empty() && POLICY_LABELS[..3].iter().copied().all(is_kept));
+                    requested = labels.into();
+                }
                 let rules = ServiceValues { loopback_ports: Vec::new(), ..current.spec.labels.parsed().clone() };
                 prop_assert_eq!(&rules, requested.parsed());
                 let [still_private, public] = exposure(current);
