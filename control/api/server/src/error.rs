@@ -268,17 +268,21 @@ impl From<ConvertError> for ApiError {
     }
 }
 
-/// Converts an API error to a gRPC status for a call between nodes. The status details carry the HTTP status and the
-/// error code, which gRPC codes cannot express.
+/// The gRPC metadata that carries an [`ErrorCode`] between nodes, as JSON.
+const CODE_KEY: &str = "mesh-error-code";
+
+/// Converts an API error to a gRPC status for a call between nodes. The status details carry the HTTP status, which
+/// gRPC codes cannot express.
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Self {
         let status = error.status();
         let code = if status == StatusCode::NOT_FOUND { Code::NotFound } else { Code::Unknown };
-        Self::with_details(
-            code,
-            error.to_string(),
-            serde_json::json!([status.as_u16(), error.code()]).to_string().into(),
-        )
+        let details = status.as_u16().to_be_bytes().to_vec();
+        let mut converted = Self::with_details(code, error.to_string(), details.into());
+        if let Ok(value) = serde_json::json!(error.code()).to_string().parse() {
+            converted.metadata_mut().insert(CODE_KEY, value);
+        }
+        converted
     }
 }
 
@@ -291,7 +295,8 @@ impl From<Status> for ApiError {
                 "the other node runs an older meshd, which lacks this feature: upgrade it".to_owned();
             return Self::Refused { status: StatusCode::NOT_IMPLEMENTED, message };
         }
-        let (status, code) = serde_json::from_slice(error.details()).unwrap_or_default();
+        let status = error.details().try_into().map_or(0, u16::from_be_bytes);
+        let code = error.metadata().get(CODE_KEY).and_then(|it| serde_json::from_slice(it.as_bytes()).ok());
         Self::new(
             StatusCode::from_u16(status).unwrap_or(StatusCode::SERVICE_UNAVAILABLE),
             code,
