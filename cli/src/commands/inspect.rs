@@ -70,7 +70,12 @@ pub async fn inspect(
 ) -> Result<(), CliError> {
     let find = async |reference: &str| {
         let found = client.inspect(collection, reference).await;
-        Ok((collection, found.map_err(|error| error.or_no_such(kind, reference))?))
+        // For the objects of one node, Docker's CLI prints the daemon's error.
+        let is_local = matches!(kind, "container" | "image" | "volume");
+        Ok((
+            collection,
+            found.map_err(|error| if is_local { error } else { error.or_no_such(kind, reference) })?,
+        ))
     };
     show(references, format, find, output).await
 }

@@ -238,7 +238,7 @@ mod tests {
                 task("c", 1, 5, "running", "running", ""),
             ]
         };
-        let quiet = ListArgs { quiet: true, ..ListArgs::default() };
+        let quiet = ListArgs { quiet: true, no_trunc: true, ..ListArgs::default() };
         assert_eq!(shown(tasks(), &quiet), "caaaaaaaaaaaaaaaaaaaaaaaa\naaaaaaaaaaaaaaaaaaaaaaaaa\n");
         let lines = ListArgs {
             format: Some("{{.Name}} {{.Error}}".to_owned()),

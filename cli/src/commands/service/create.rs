@@ -65,6 +65,10 @@ fn spec(args: &CreateArgs) -> Result<ServiceSpec, CliError> {
         endpoint_spec: Some(EndpointSpec { mode: "vip".to_owned(), ports: Vec::new() }),
         ..ServiceSpec::default()
     };
+    // Docker's CLI always sends both, and templates for `service inspect` rely on them.
+    let resources = spec.task_template.resources.get_or_insert_default();
+    resources.limits.get_or_insert_default();
+    resources.reservations.get_or_insert_default();
     let container = spec.task_template.container_spec.get_or_insert_default();
     image.clone_into(&mut container.image);
     container.args = command.to_vec();

@@ -39,6 +39,6 @@ pub async fn roll_back(
         output.note(&warning);
     }
     output.line(name)?;
-    let change = ServiceChange::of(service, name);
+    let change = ServiceChange { rollback: true, ..ServiceChange::of(service, name) };
     wait_for_service(&change, flags, client, output).await
 }

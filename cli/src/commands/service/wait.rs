@@ -25,6 +25,8 @@ pub struct ServiceChange<'a> {
     pub name: &'a str,
     /// A store index from before the change. Failures up to this index are not reported.
     pub previous_version: u64,
+    /// Whether the change is a rollback.
+    pub rollback: bool,
     /// Whether the change is a rebalance.
     pub rebalance: bool,
     /// The iteration of the job that the command has started with `service run`.
@@ -101,6 +103,8 @@ pub async fn follow(
         let rollout = rollout.map_err(|error| error.or_no_such("service", name))?;
         if rollout.state == RolloutState::Failed {
             report_failure(&rollout, &prefix, client, output).await;
+        } else if rollout.is_rollback && !change.rollback {
+            output.note(&format!("{prefix}service rolled back: another command has undone this change"));
         } else {
             verdicts.push(prefix + &rollout.message);
         }

@@ -79,6 +79,7 @@ fn changes(current: &ServiceSpec, planned: &ServiceSpec) -> Vec<String> {
         let mut fields = BTreeMap::new();
         flatten("", &serde_json::to_value(spec).unwrap_or_default(), &mut fields);
         fields.remove(&format!("Labels.{IMAGE_LABEL}"));
+        fields.remove("TaskTemplate.ForceUpdate");
         fields
     });
     let paths: BTreeSet<_> =

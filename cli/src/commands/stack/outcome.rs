@@ -178,9 +178,12 @@ async fn failure(
     for service in &status.services {
         output.note(&format!("  {}", describe_revisions(service)));
     }
-    let next = match status.revisions.last().and_then(|it| it.parent) {
-        Some(parent) => format!(", or return to revision {parent} with `meshctl stack rollback {stack}`"),
-        None => format!("; see `meshctl stack logs {stack}`"),
+    let next = match status.revisions.last().map(|it| (it.restores, it.parent)) {
+        Some((Some(_), _)) => format!(", or choose another revision from `meshctl stack history {stack}`"),
+        Some((_, Some(parent))) => {
+            format!(", or return to revision {parent} with `meshctl stack rollback {stack}`")
+        }
+        _ => format!("; see `meshctl stack logs {stack}`"),
     };
     CliError::Failed(format!(
         "Revision {revision} of stack {stack} has failed. Fix the cause and deploy again{next}."

@@ -246,6 +246,18 @@ impl<'de> Deserializer<'de> for Recorder<'_> {
         Ok(result)
     }
 
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        *self.value = untyped(self.json);
+        // Any variant serves for an omitted field, because templates see only the recorded value.
+        let json = if self.json.is_null() { variants.first().copied().into() } else { self.json.clone() };
+        json.deserialize_enum(name, variants, visitor)
+    }
+
     scalars! {
         false => deserialize_bool;
         "" => deserialize_string;
@@ -253,7 +265,7 @@ impl<'de> Deserializer<'de> for Recorder<'_> {
     }
 
     serde::forward_to_deserialize_any! {
-        i8 i16 i32 f64 char str bytes byte_buf unit unit_struct newtype_struct tuple tuple_struct enum identifier
+        i8 i16 i32 f64 char str bytes byte_buf unit unit_struct newtype_struct tuple tuple_struct identifier
         ignored_any
     }
 }

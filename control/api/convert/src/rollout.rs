@@ -122,6 +122,10 @@ fn result(rollout: &Rollout<'_>, service: &Service, store: &Store) -> (Option<Ro
         State::Failed(Failure::Task(task)) => {
             (Reason::TaskFailed, format!("task {} failed and will not be restarted", task.id))
         }
+        State::Failed(Failure::NotListening(task, port)) => (
+            Reason::NotListening,
+            format!("task {} keeps running, but does not listen on port {port}", task.id),
+        ),
         State::Failed(Failure::KeepsFailing) => {
             (Reason::KeepsFailing, format!("tasks failed {FAILURES_MAX} times shortly after starting"))
         }
@@ -181,13 +185,17 @@ fn notes(rollout: &Rollout<'_>, service: &Service, store: &Store) -> Vec<String>
     let grace = service.spec.task.container.labels.get(START_GRACE).filter(|_| is_unready);
     let name = &service.spec.name;
     let health = grace
-        .map(|it| format!("health: a task has at least {it} to become ready; see `meshctl logs {name}`"));
+        .map(|it| format!("startup: a task has at least {it} to become ready; see `meshctl logs {name}`"));
     let awaited = rollout.awaited.as_ref().filter(|_| rollout.state == State::InProgress);
     let dependency = awaited.map(|it| match store.dependency_cause(service, it) {
         Some(cause) => format!("dependency: {} {cause}", it.service),
         None => format!("dependency: waiting until {} is {}", it.service, it.condition),
     });
-    [canary, health, dependency].into_iter().flatten().collect()
+    let listener = rollout
+        .replicas
+        .missing_listener(service)
+        .map(|(_, port)| format!("not listening on port {port} yet"));
+    [canary, listener, health, dependency].into_iter().flatten().collect()
 }
 
 fn replicas(replicas: &Replicas<'_>, store: &Store) -> Vec<ReplicaProgress> {
@@ -199,8 +207,10 @@ fn replicas(replicas: &Replicas<'_>, store: &Store) -> Vec<ReplicaProgress> {
             None => format!("{position:>0$}/{total}", total.len()),
         };
         // A task that is not running yet shows why its predecessor has ended.
-        let earlier =
-            it.ended.filter(|_| task.status.state < TaskState::Running).map(|it| it.status.err.clone());
+        let earlier = it
+            .ended
+            .filter(|it| task.status.state < TaskState::Running && it.spec_version == task.spec_version)
+            .map(|it| it.status.err.clone());
         let error = Some(error_text(task, store)).filter(|it| !it.is_empty()).or(earlier).unwrap_or_default();
         Some(ReplicaProgress { label, state: task.status.state.to_string(), error })
     });

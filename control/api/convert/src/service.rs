@@ -240,14 +240,15 @@ fn port(at: usize, wire: &PortConfig) -> Result<PublishedPort, ConvertError> {
 
 /// Converts a service to its API representation.
 pub fn show(service: &Service, store: &Store) -> WireService {
+    let spec = show_spec(&service.spec);
     WireService {
         id: service.id.to_string(),
         version: Version { index: service.meta.version },
         created_at: time_text(service.meta.created_at),
         updated_at: time_text(service.meta.updated_at),
-        spec: show_spec(&service.spec),
+        endpoint: show_endpoint(service, &spec, store),
+        spec,
         previous_spec: service.previous_spec.as_deref().map(show_spec),
-        endpoint: show_endpoint(service, store),
         update_status: service.update.as_ref().map(service_status::show_update),
         service_status: None,
         job_status: service.job.map(service_status::show_job),
@@ -278,7 +279,7 @@ pub fn show_obstacle(service: &Service, store: &Store) -> Option<WireObstacle> {
     })
 }
 
-fn show_endpoint(service: &Service, store: &Store) -> Endpoint {
+fn show_endpoint(service: &Service, written: &WireSpec, store: &Store) -> Endpoint {
     let prefix =
         |network: NetworkId| store.network(network).map_or(32, |network| network.subnet.prefix_len());
     let vip = |(network, address): (&NetworkId, &std::net::IpAddr)| VirtualIp {
@@ -289,9 +290,17 @@ fn show_endpoint(service: &Service, store: &Store) -> Endpoint {
     // Report the network's gateway instead.
     let is_published = service.endpoint.ports.iter().any(|port| port.mode == PublishMode::Ingress);
     let ingress = store.ingress_network().filter(|_| is_published).map(|it| (&it.id, &it.gateway));
+    // Only the client's own spec has the names of the ports.
+    let named = |port: PortConfig| {
+        let wanted = written.endpoint_spec.iter().flat_map(|it| &it.ports).find(|it| {
+            (it.target_port, &it.protocol) == (port.target_port, &port.protocol)
+                && [0, port.published_port].contains(&it.published_port)
+        });
+        PortConfig { name: wanted.map(|it| it.name.clone()).unwrap_or_default(), ..port }
+    };
     Endpoint {
-        spec: show_endpoint_spec(&service.spec.endpoint),
-        ports: service.endpoint.ports.iter().copied().map(show_port).collect(),
+        spec: written.endpoint_spec.clone().unwrap_or_else(|| show_endpoint_spec(&service.spec.endpoint)),
+        ports: service.endpoint.ports.iter().copied().map(show_port).map(named).collect(),
         virtual_ips: ingress.into_iter().chain(&service.endpoint.vips).map(vip).collect(),
     }
 }

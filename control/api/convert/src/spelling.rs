@@ -50,6 +50,9 @@ pub fn apply(Spelling(text): &Spelling, canonical: ServiceSpec) -> ServiceSpec {
 pub fn fill_like_swarm(spec: &mut ServiceSpec) {
     let fill = |text: &mut String, default: &str| text.push_str(if text.is_empty() { default } else { "" });
     fill(&mut spec.task_template.runtime, "container");
+    for mount in spec.task_template.container_spec.iter_mut().flat_map(|it| &mut it.mounts) {
+        fill(&mut mount.kind, "bind");
+    }
     if let Some(policy) = &mut spec.task_template.restart_policy {
         fill(&mut policy.condition, "any");
         policy.max_attempts.get_or_insert(0);

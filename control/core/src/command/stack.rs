@@ -148,7 +148,7 @@ impl<'a> Deployment<'a> {
             self.plan.services.push((name.clone(), effect));
         }
         if self.options.is_deployer {
-            deployer::check(self.before, stack, &self.plan.transaction)?;
+            deployer::check(&self)?;
         }
         if !self.options.confirms_opening {
             let [old, new] = [self.before, self.store()]

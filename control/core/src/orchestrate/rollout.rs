@@ -10,6 +10,7 @@ pub use self::replicas::{Replica, Replicas};
 pub use self::stack::{MemberRollout, StackRollout};
 use super::obstacle::Obstacle;
 use super::slot::Slot;
+use super::succession::start_grace;
 use super::task_facts::ended_by_itself;
 use super::update_status::{config, is_paused, is_updating};
 use crate::id::{ServiceId, TaskId};
@@ -68,6 +69,8 @@ pub enum Failure<'a> {
     RolledBack(&'a UpdateFailure),
     /// The task has failed, and is not restarted.
     Task(&'a Task),
+    /// The task has not listened on this port within its start grace. It keeps running, because it may be migrating data.
+    NotListening(&'a Task, u16),
     /// A replica has failed [`FAILURES_MAX`] times.
     KeepsFailing,
     Dependency(Dependency),
@@ -125,7 +128,17 @@ impl Observer {
 
     /// Returns the status of `service`. Takes time in proportion to the tasks of the service and its dependencies.
     pub fn rollout<'a>(&self, store: &'a Store, service: &'a Service, now: Timestamp) -> Rollout<'a> {
-        let update = service.update.as_ref().filter(|it| it.index > self.since);
+        self.of_update(store, service, service.update.as_ref().filter(|it| it.index > self.since), now)
+    }
+
+    /// Returns the status of `service`, where `update` is the one whose failure counts.
+    fn of_update<'a>(
+        &self,
+        store: &'a Store,
+        service: &'a Service,
+        update: Option<&'a UpdateStatus>,
+        now: Timestamp,
+    ) -> Rollout<'a> {
         let is_held = is_paused(service) || service.update.as_ref().is_some_and(UpdateStatus::is_held);
         let replicas = Replicas::of(store, service, is_held);
         let obstacle = store.obstacle(service);
@@ -137,7 +150,8 @@ impl Observer {
             .filter(|it| is_paused(service) || (it.is_held() && it.canary == Some(CanaryStage::Undecided)));
         let is_converged =
             replicas.are_converged() && !(self.awaits_rebalance && service.rebalance.is_some());
-        let is_monitored = replicas.last_start().is_some_and(|at| now < at + config(service).monitor);
+        let is_monitored = replicas.last_start().is_some_and(|at| now < at + config(service).monitor)
+            || replicas.are_opening_ports();
         let keeps_failing =
             self.failures.iter().any(|(slot, count)| slot.service == service.id && *count >= FAILURES_MAX);
         let state = match obstacle {
@@ -150,6 +164,10 @@ impl Observer {
             _ if !is_converged => State::InProgress,
             _ if let Some(failure) = update.and_then(|it| it.failure.as_ref()) => {
                 State::Failed(Failure::RolledBack(failure))
+            }
+            _ if let Some((task, port)) = replicas.missing_listener(service) => {
+                let is_overdue = task.running_at.is_some_and(|at| now >= at + start_grace(task));
+                if is_overdue { State::Failed(Failure::NotListening(task, port)) } else { State::InProgress }
             }
             _ if service.spec.mode.is_job() => State::Complete(Completion::JobComplete),
             _ if is_held && !is_monitored => State::Held,
@@ -184,7 +202,7 @@ impl Rollout<'_> {
         match failure {
             Failure::Paused(update) => update.failure.as_ref()?.task(),
             Failure::RolledBack(failure) => failure.task(),
-            Failure::Task(task) => Some(task.id),
+            Failure::Task(task) | Failure::NotListening(task, _) => Some(task.id),
             Failure::Run(run) => run.task,
             Failure::KeepsFailing => {
                 Some(self.replicas.all.iter().filter_map(|it| it.ended).max_by_key(|it| it.age())?.id)

@@ -17,7 +17,8 @@ use super::slot_operations::{clean_up, new_task, replace, retire};
 use super::succession;
 use super::successor_version::{awaits_update, keeps_version, successor};
 use super::task_facts::{
-    bound_node, ended_by_itself, is_active_on_live_node, is_lost, is_moving, lost_at, serving_rank,
+    bound_node, ended_by_itself, is_active_on_live_node, is_lost, is_moving, is_unschedulable, lost_at,
+    serving_rank,
 };
 use super::update_status::{is_paused, order};
 use super::work_queue::WorkQueue;
@@ -221,10 +222,6 @@ fn blocks_successor(store: &Store, serving: &Task, next: &Task) -> bool {
         && store.task_obstacle(next).is_none()
         && needs_place_of(store, next, serving)
         && !store.service_tasks(next.service).any(|task| leaves(task))
-}
-
-fn is_unschedulable(task: &Task) -> bool {
-    task.status.state == TaskState::Pending && task.status.has_error()
 }
 
 /// Returns whether a task must move because its node is draining or no longer satisfies the placement constraints. A

@@ -111,7 +111,7 @@ fn keeps_current_update(old: &Service, new: &Service) -> bool {
 /// Returns the spec that a rollback should restore after the service changes from `old` to `new`.
 ///
 /// The result is normally `old.spec`. It is `old.previous_spec` if the spec has not changed, if `old.spec` was still
-/// being tried as a canary, or if the update to `old.spec` was still waiting for a dependency.
+/// being tried as a canary, or if the update to `old.spec` had not had a healthy task yet.
 ///
 /// It is `None`, as after a rollback, if the change abandons a canary by returning to the old version's tasks.
 fn previous(store: &Store, old: &Service, new: &Service) -> Option<Box<ServiceSpec>> {
@@ -122,7 +122,7 @@ fn previous(store: &Store, old: &Service, new: &Service) -> Option<Box<ServiceSp
     {
         return None;
     }
-    let never_ran = update_status::is_updating(old) && !dependencies::are_ready(store, old);
+    let never_ran = update_status::is_updating(old) && is_unreleased(store, old);
     let same = new.spec == old.spec || old.canary().is_some() || never_ran;
     if same { old.previous_spec.clone() } else { Some(Box::new(old.spec.clone())) }
 }

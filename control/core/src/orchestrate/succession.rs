@@ -10,14 +10,14 @@ use super::update_status::order;
 use crate::draft::Draft;
 use crate::id::TaskId;
 use crate::label::DEFAULT_HOLD;
-use crate::object::{Service, Succession, Task, TaskState};
+use crate::object::{Health, Service, Succession, Task, TaskState};
 use crate::port::Protocol;
-use crate::spec::UpdateOrder;
+use crate::spec::{ServiceSpec, UpdateOrder};
 use crate::store::Store;
 
 /// Time for which a task must run for its start to count as successful. Docker resets its restart delay after as long.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
-/// Time that a start-first replacement has to listen, unless it has [`START_GRACE`](crate::label::START_GRACE).
+/// Time that a replacement has to listen, unless it has [`START_GRACE`](crate::label::START_GRACE).
 const DEFAULT_GRACE: Duration = Duration::from_mins(10);
 
 /// Returns the succession of the new `task`, or `None` if its replica has not had a successful start yet.
@@ -37,11 +37,12 @@ pub(super) fn of(draft: &Draft<'_>, service: &Service, task: &Task) -> Option<Bo
     }
     let failed_starts = earlier.failed_starts.saturating_add(ended_by_itself(&old).into());
     let overlaps = serves(&old) && order(service) == UpdateOrder::StartFirst;
+    let ports = if ports.is_empty() { earlier.ports } else { ports };
     Some(Box::new(Succession {
         required: required(service, &ports),
-        ports: if ports.is_empty() { earlier.ports } else { ports },
+        ports,
         timeout: service.spec.labels.parsed().hold.max(DEFAULT_HOLD),
-        grace: overlaps.then(|| task.spec.container.label_values().start_grace.unwrap_or(DEFAULT_GRACE)),
+        grace: overlaps.then(|| start_grace(task)),
         failed_starts: if has_started { 0 } else { failed_starts },
     }))
 }
@@ -50,9 +51,10 @@ pub(super) fn of(draft: &Draft<'_>, service: &Service, task: &Task) -> Option<Bo
 pub(super) fn refresh(draft: &mut Draft<'_>, service: &Service, id: TaskId) {
     let Some(task) = draft.store().task(id) else { return };
     let Some(old) = task.succession.as_deref() else { return };
-    let ports = predecessor(draft.store(), task).map(|it| listening(&it)).unwrap_or_default();
+    let ports = predecessor(draft.store(), task).map(|it| listening(&it));
+    let ports = ports.filter(|it| !it.is_empty()).unwrap_or_else(|| old.ports.clone());
     let new = Succession { required: required(service, &ports), ports, ..*old };
-    if !new.ports.is_empty() && new != *old {
+    if new != *old {
         draft.put_task(Task { succession: Some(Box::new(new)), ..Task::clone(task) });
     }
 }
@@ -77,11 +79,27 @@ fn listening(task: &Task) -> BTreeSet<u16> {
     task.status.container.as_ref().map(|it| it.listening.clone()).unwrap_or_default()
 }
 
-/// Returns those TCP `ports` that `service` publishes, routes or proxies.
+pub(super) fn start_grace(task: &Task) -> Duration {
+    task.spec.container.label_values().start_grace.unwrap_or(DEFAULT_GRACE)
+}
+
+/// Returns a required port on which the running `task`, which has no health check, does not listen.
+pub(super) fn missing_port(service: &Service, task: &Task) -> Option<u16> {
+    let container = task.status.container.as_ref().filter(|it| serves(task) && it.health == Health::None)?;
+    let mut missing = task.succession.as_ref()?.required.difference(&container.listening).copied();
+    missing.find(|port| declared(&service.spec).contains(port))
+}
+
+/// Returns the declared ports among the old task's `ports`. If the update replaces all of them, returns the new ones.
 fn required(service: &Service, ports: &BTreeSet<u16>) -> BTreeSet<u16> {
-    let published = service.endpoint.ports.iter().filter(|port| port.protocol == Protocol::Tcp);
-    let proxied = service.spec.labels.parsed().protocols.keys().copied();
-    let declared =
-        published.map(|port| port.target.get()).chain(service.spec.routing().ports()).chain(proxied);
-    declared.filter(|port| ports.contains(port)).collect()
+    let now = declared(&service.spec);
+    let before = service.previous_spec.as_deref().map(declared).unwrap_or_default();
+    if now.is_disjoint(ports) && !before.is_disjoint(ports) { &now - &before } else { &now & ports }
+}
+
+/// Returns the TCP ports that `spec` publishes, routes or proxies.
+fn declared(spec: &ServiceSpec) -> BTreeSet<u16> {
+    let published = spec.endpoint.ports.iter().filter(|port| port.protocol == Protocol::Tcp);
+    let proxied = spec.labels.parsed().protocols.keys().copied();
+    published.map(|port| port.target.get()).chain(spec.routing().ports()).chain(proxied).collect()
 }

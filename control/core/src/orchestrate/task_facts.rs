@@ -130,3 +130,8 @@ pub(super) fn is_from_current_run(service: &Service, task: &Task) -> bool {
 pub(super) fn is_completion(service: &Service, task: &Task) -> bool {
     service.job.is_some() && is_from_current_run(service, task) && task.status.state == TaskState::Complete
 }
+
+/// Returns whether the scheduler has found no node for the task.
+pub(super) fn is_unschedulable(task: &Task) -> bool {
+    task.status.state == TaskState::Pending && task.status.has_error()
+}

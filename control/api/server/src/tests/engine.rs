@@ -204,9 +204,11 @@ async fn network_cannot_be_removed_while_in_use() {
     client.post("/services/create", &body).await;
     let service = client.get("/services/api").await;
     let joined = &service["Spec"]["TaskTemplate"]["Networks"];
-    assert_eq!(
-        *joined,
-        json!([{"Target": id, "Aliases": ["a1"]}]),
+    assert_eq!(*joined, json!([{"Target": id}, {"Target": id, "Aliases": ["a1"]}]));
+    let store = mesh_raft::StoreAccess::store(&*client.replicated);
+    let stored = &store.service_by_name("api").unwrap().spec.task.networks;
+    assert!(
+        matches!(&stored[..], [it] if it.aliases.len() == 1),
         "duplicate attachments should merge and keep the alias"
     );
     assert_eq!(service["Endpoint"]["VirtualIPs"][0]["NetworkID"], id);

@@ -160,5 +160,5 @@ async fn errors_from_other_nodes_keep_their_status_and_message() {
     let response = client.remote.cluster.clone().oneshot(request).await.unwrap();
     assert_eq!(response.status(), 404);
     let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
-    assert_eq!(body, format!(r#"{{"message":"No such container: {}"}}"#, task.id));
+    assert_eq!(body, format!(r#"{{"message":"No such container: {}","code":"NoSuchContainer"}}"#, task.id));
 }

@@ -47,12 +47,12 @@ async fn invalid_service_leaves_nothing_behind() {
 #[tokio::test]
 async fn rollback_restores_config_but_not_rotated_secret() {
     let client = Client::manager();
-    for data in ["MQ==", "Mg=="] {
+    for data in ["MQ==", "Mg==", "Mw=="] {
         client.post(DEPLOY, &stack(data).to_string()).await;
     }
     assert_eq!(client.ask("DELETE", "/secrets/key", "").await.0, 204);
-    client.post("/mesh/v1/stacks/shop/rollback", "{}").await;
-    assert_eq!(contents(&client).await, json!(["key.v2", "site"]));
+    client.post("/mesh/v1/stacks/shop/rollback?to=1", "{}").await;
+    assert_eq!(contents(&client).await, json!(["key.v3", "site"]));
     client.ask("DELETE", "/configs/site.v2", "").await;
     let (_, refusal) = client.ask("POST", "/mesh/v1/stacks/shop/rollback?to=2", "{}").await;
     assert!(refusal.to_string().contains("was deleted (config not found: site.v2)"), "{refusal}");
@@ -132,4 +132,13 @@ async fn deployer_changes_only_what_runs_inside_its_stack() {
     assert_eq!(status, StatusCode::OK, "{body}");
     assert_eq!(contents(&client).await, json!(["key.v2", "site.v2"]));
     assert_eq!(client.replicated.store().revisions("shop").next_back().unwrap().user, "ci");
+    let (_, body) = deploy("", &json!({"Secrets": []})).await;
+    assert!(body.contains("change the secrets"), "the first version has been rotated: {body}");
+
+    let mounts = json!([{"Type": "volume", "Source": "external", "Target": "/a"}]);
+    let mut mounting = stack("Mg==");
+    mounting.pointer_mut(CONTAINER).unwrap()["Mounts"] = mounts.clone();
+    client.post(DEPLOY, &mounting.to_string()).await;
+    let (_, body) = deploy(CONTAINER, &json!({"Mounts": mounts, "Args": ["c"]})).await;
+    assert!(body.contains("external volume"), "{body}");
 }

@@ -53,7 +53,7 @@ pub enum RolloutState {
 
 /// The reason for a state. For `Complete`: `Finished`, `JobComplete`, `Scheduled` or `NoEligibleNode`. For `Held` and
 /// `Failed`: `Canary`, `CanaryUndecided` or `Paused`. For `Failed` also: `RolledBack`, `TaskFailed`, `KeepsFailing`,
-/// `Dependency`, `RunFailed` or `Superseded`.
+/// `NotListening`, `Dependency`, `RunFailed` or `Superseded`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RolloutReason {
     Finished,
@@ -66,6 +66,7 @@ pub enum RolloutReason {
     RolledBack,
     TaskFailed,
     KeepsFailing,
+    NotListening,
     Dependency,
     RunFailed,
     Superseded,

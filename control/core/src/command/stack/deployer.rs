@@ -1,7 +1,9 @@
 //! The rule for the deployer role: an administrator's deployment decides what a stack may touch, and a deployer may change
 //! only what runs inside it. Whatever is not listed here is refused.
 
-use super::{Problem, of_service};
+use std::collections::BTreeSet;
+
+use super::{Deployment, Problem, of_service};
 use crate::content::{Content, split_version};
 use crate::id::{ConfigKind, SecretKind};
 use crate::image::repository;
@@ -9,7 +11,7 @@ use crate::label::{IF_STATELESS, STACK, STACK_IMAGE};
 use crate::object::Service;
 use crate::refusal::Refusal;
 use crate::spec::{ContainerSpec, Mount, MountSource, SecurityOptions, ServiceMode, ServiceSpec};
-use crate::store::{ContentKind, Object, Store, Transaction, Write};
+use crate::store::{ContentKind, Key, Object, Store, Write};
 
 /// Number of replicas up to which a deployer may scale a service, unless a kept revision has more.
 pub const REPLICAS_MAX: u32 = 20;
@@ -39,13 +41,16 @@ pub fn own_service<'a>(
     }
 }
 
-/// Fails unless a deployer of `stack` may commit `transaction` to `store`. The API checks the origin of an image's digest.
-pub(super) fn check(store: &Store, stack: &str, transaction: &Transaction) -> Result<(), Problem> {
-    for write in &transaction.writes {
+/// Fails unless a deployer may commit the writes of `deployment`. The API checks the origin of an image's digest.
+pub(super) fn check(deployment: &Deployment<'_>) -> Result<(), Problem> {
+    let store = deployment.before;
+    let stack = deployment.options.stack.as_str();
+    for write in &deployment.plan.transaction.writes {
         let Write::Put { object, .. } = write else { return Ok(refuse("remove a service")?) };
         match object {
             Object::Service(new) => {
-                check_service(store, stack, &new.spec).map_err(of_service(&new.spec.name))?;
+                check_service(store, stack, &new.spec, &deployment.declared)
+                    .map_err(of_service(&new.spec.name))?;
             }
             Object::Secret(new) => check_version(store, stack, new)?,
             Object::Config(new) => check_version(store, stack, new)?,
@@ -94,12 +99,17 @@ fn check_version<K: ContentKind>(store: &Store, stack: &str, new: &Content<K>) -
     }
 }
 
-fn check_service(store: &Store, stack: &str, new: &ServiceSpec) -> Result<(), Refusal> {
+fn check_service(
+    store: &Store,
+    stack: &str,
+    new: &ServiceSpec,
+    declared: &BTreeSet<Key>,
+) -> Result<(), Refusal> {
     let name = &new.name;
     let old = &own_service(store, stack, name.as_str(), &new.task.container.image)?.spec;
     let mut allowed = ServiceSpec { registry_login: new.registry_login.clone(), ..old.clone() };
     if allowed != *new && reaches_node(&old.task.container) {
-        return refuse(format!("change service {name}, which has access to its node"));
+        return refuse(format!("change service {name}, which has access to its node or an external volume"));
     }
     let from = &new.task.container;
     let to = &mut allowed.task.container;
@@ -109,7 +119,13 @@ fn check_service(store: &Store, stack: &str, new: &ServiceSpec) -> Result<(), Re
     to.env.clone_from(&from.env);
     to.health.clone_from(&from.health);
     for (to, from) in to.secrets.iter_mut().zip(&from.secrets) {
-        if to.file == from.file && are_own_versions::<SecretKind>(store, stack, &to.name, &from.name) {
+        // Only a deployer who knows the value of a rotated secret can return to it.
+        let may_read = split_version(&from.name).1 >= split_version(&to.name).1
+            || declared.contains(&Key::Secret(from.secret));
+        if to.file == from.file
+            && may_read
+            && are_own_versions::<SecretKind>(store, stack, &to.name, &from.name)
+        {
             to.clone_from(from);
         }
     }
@@ -155,7 +171,8 @@ fn are_own_versions<K: ContentKind>(store: &Store, stack: &str, old: &str, new: 
 fn reaches_node(ContainerSpec { options, .. }: &ContainerSpec) -> bool {
     let is_of_node = |mount: &Mount| match &mount.source {
         MountSource::Bind { .. } => true,
-        // The local driver can mount any directory or device.
+        // The local driver can mount any directory or device. Only its node knows the options of an external volume.
+        MountSource::Volume { name: Some(_), labels, .. } if !labels.contains_key(STACK) => true,
         MountSource::Volume { driver_options, .. } => {
             let is_elsewhere = |kind: &String| ["tmpfs", "nfs", "nfs4", "cifs"].contains(&kind.as_str());
             driver_options.get("o").is_some_and(|it| it.contains("bind"))

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Deployment;
 use crate::object::{Member, Revision};
-use crate::orchestrate::rollout::{Failure, Observer, State};
+use crate::orchestrate::rollout::{Failure, Observer, Replica, State};
 use crate::orchestrate::spec_change::is_unreleased;
 use crate::refusal::Refusal;
 use crate::store::{Expect, Key, Write};
@@ -74,9 +74,17 @@ impl Deployment<'_> {
             let Some(service) = it.service.filter(|it| it.meta.spec_changed > revision.since) else {
                 return true;
             };
+            let replicas = &it.rollout.replicas;
+            let has_run = self.before.service_tasks(service.id).any(|task| task.running_at.is_some());
+            let is_down = |it: &Replica<'_>| !it.is_complete() && (it.ended.is_some() || !has_run);
             match it.rollout.state {
-                State::Failed(Failure::Superseded) => true,
+                State::Failed(Failure::Superseded) => service.release.rolled_back_at <= revision.since,
                 State::Failed(_) => false,
+                State::InProgress | State::Monitoring
+                    if replicas.all.iter().any(is_down) || replicas.missing_listener(service).is_some() =>
+                {
+                    false
+                }
                 _ => {
                     !is_unreleased(self.before, service)
                         && it.rollout.update.is_none_or(|it| it.failure.is_none())

@@ -65,12 +65,13 @@ impl Deployment<'_> {
             return Ok(service.map(|it| Member { spec: it.spec.clone(), ..*member }));
         }
         let mut spec = member.spec.clone();
-        keep_secrets(store, service.map(|it| &it.spec), &mut spec, warnings);
-        if let Some(Service { spec: current, .. }) = service.map(AsRef::as_ref) {
+        let recorded = || store.revisions(&self.options.stack).filter_map(|it| it.member(name.as_str()));
+        // A removed service returns with its last restrictions and secrets.
+        if let Some(current) = service.map(|it| &it.spec).or_else(|| Some(&recorded().next_back()?.spec)) {
+            keep_secrets(store, current, &mut spec, warnings);
             spec = access::keep_restrictions(current, &spec, policy::default_mode(store))?;
             spec.registry_login.clone_from(&current.registry_login);
-            let mut recorded = store.revisions(&self.options.stack).filter_map(|it| it.member(name.as_str()));
-            if is_changed && !recorded.any(|it| it.applied_to(current) == *current) {
+            if is_changed && !recorded().any(|it| it.applied_to(current) == *current) {
                 warnings.push(format!(
                     "warning: {name} also loses the changes that were made after revision {}",
                     revision.number
@@ -92,25 +93,21 @@ fn has_finished(store: &Store, service: &Service, member: &Member) -> bool {
 
 /// Replaces each secret of `spec` with the one that `current` has at the same path, or else with its newest version.
 /// The old value may have leaked, or may no longer be accepted.
-fn keep_secrets(
-    store: &Store,
-    current: Option<&ServiceSpec>,
-    spec: &mut ServiceSpec,
-    warnings: &mut Vec<String>,
-) {
+fn keep_secrets(store: &Store, current: &ServiceSpec, spec: &mut ServiceSpec, warnings: &mut Vec<String>) {
     let path = |it: &SecretReference| path_of(ObjectKind::Secret, &it.file);
     let newest = |name: &str| store.secrets().versions(split_version(name).0).into_values().next_back();
     for old in &mut spec.task.container.secrets {
-        let present =
-            current.iter().flat_map(|it| &it.task.container.secrets).find(|it| path(it) == path(old));
+        let present = current.task.container.secrets.iter().find(|it| path(it) == path(old));
         let kept = present.map_or_else(|| newest(&old.name), |it| store.secrets().get(it.secret));
         if let Some(kept) = kept.filter(|it| it.id != old.secret) {
             warnings.push(format!(
-                "{} keeps the secret {}, which has replaced {}",
+                "{} keeps the secret {}, which has replaced {}; to return to the old value, deploy it",
                 spec.name, kept.spec.name, old.name
             ));
             old.secret = kept.id;
             old.name = kept.spec.name.to_string();
+        } else if present.is_none() {
+            warnings.push(format!("warning: {} gets the secret {} again", spec.name, old.name));
         }
     }
     let of_routes = spec.labels.iter().filter(|(key, name)| names_route_secret(key, name));

@@ -8,6 +8,7 @@ use crate::command::service::{check_replacement, create_service, replace_spec, r
 use crate::label::{Declared, Routes, route_option};
 use crate::object::{Member, Revision, Service, UpdateState};
 use crate::orchestrate::spec_change::is_unreleased;
+use crate::port::PublishMode;
 use crate::refusal::Refusal;
 use crate::spec::{ServiceMode, ServiceSpec};
 use crate::store::{Expect, Key, Object, ObjectKind, Store, Transaction, Write};
@@ -64,6 +65,7 @@ impl Deployment<'_> {
             }
             for Member { spec, .. } in &revision.members {
                 check_single_writer(self.before, orphan, spec).map_err(of_service(&spec.name))?;
+                check_addresses(self.before, orphan, spec).map_err(of_service(&spec.name))?;
             }
             self.plan.warnings.push(format!(
                 "warning: service {name} is not part of this revision, but stays; to remove it, add --prune"
@@ -193,4 +195,18 @@ fn check_single_writer(store: &Store, orphan: &Service, spec: &ServiceSpec) -> R
         orphan.spec.name
     );
     Err(Refusal::invalid("mounts", reason))
+}
+
+/// Fails if `spec` needs a route or a port in the routing mesh that `orphan` has.
+fn check_addresses(store: &Store, orphan: &Service, spec: &ServiceSpec) -> Result<(), Refusal> {
+    let name = &orphan.spec.name;
+    let has_port =
+        spec.endpoint.ports.iter().any(|it| it.mode == PublishMode::Ingress && orphan.spec.publishes(*it));
+    if has_port || store.route_conflict(spec).is_some_and(|(_, owner)| owner.name == *name) {
+        let reason = format!(
+            "a port or route is already in use by service {name}; add --prune to remove that service"
+        );
+        return Err(Refusal::invalid("ports", reason));
+    }
+    Ok(())
 }

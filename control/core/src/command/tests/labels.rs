@@ -76,7 +76,12 @@ fn invalid_stored_labels_fail_closed_and_are_reported() {
     assert!(found[0].ends_with("got \"?\"; until you correct the label, it means `deny`"), "{found:?}");
 
     assert!(fixture.update(id, |_| ()).is_err());
-    fixture.update(id, |spec| spec.labels = labels(&[label::ALLOW], "app")).unwrap();
+    let version = fixture.store.service(id).unwrap().meta.version;
+    let correct = |spec: &mut ServiceSpec| {
+        spec.labels = labels(&[label::ALLOW], "app");
+        spec.labels.insert(label::CONFIRM_OPENING.to_owned(), version.to_string());
+    };
+    fixture.update(id, correct).unwrap();
     assert_eq!(LabelFindings::of(&fixture.store).invalid.len(), 1);
 }
 

@@ -66,7 +66,9 @@ fn disturb(cluster: &mut VirtualCluster, services: &mut Vec<ServiceId>, nets: &[
         (13 | 14, Some(service)) => {
             let (key, value) =
                 (mesh_policy::Label::ALL[pick(cluster, 3)].key(), ["none", ""][pick(cluster, 2)]);
+            let version = cluster.store.service(service).unwrap().meta.version;
             let change = |spec: &mut ServiceSpec| {
+                spec.labels.insert(label::CONFIRM_OPENING.to_owned(), version.to_string());
                 spec.labels.insert(key.to_owned(), value.to_owned());
                 let protocol =
                     if key == label::EGRESS || spec.task.networks.is_empty() { "" } else { "80/http" };

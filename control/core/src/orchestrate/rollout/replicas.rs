@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::object::{NodeState, Service, Task, TaskState};
+use crate::object::{NodeState, Service, Startup, Task, TaskState};
 use crate::orchestrate::outdated::is_outdated;
 use crate::orchestrate::slot::Slot;
-use crate::orchestrate::task_facts::{ended_by_itself, is_from_current_run};
+use crate::orchestrate::succession::missing_port;
+use crate::orchestrate::task_facts::{ended_by_itself, is_from_current_run, is_unschedulable};
 use crate::orchestrate::update_status::is_updating;
 use crate::spec::{RestartCondition, ServiceMode};
 use crate::store::Store;
@@ -101,6 +102,22 @@ impl<'a> Replicas<'a> {
 
     pub(super) fn are_converged(&self) -> bool {
         self.total == Some(self.done) && !self.has_surplus && self.stopping == 0
+    }
+
+    /// Returns a task that counts as running, and a port on which it has yet to listen.
+    pub fn missing_listener(&self, service: &Service) -> Option<(&'a Task, u16)> {
+        self.all
+            .iter()
+            .filter_map(|it| it.current)
+            .find_map(|task| Some((task, missing_port(service, task)?)))
+    }
+
+    pub(super) fn are_opening_ports(&self) -> bool {
+        self.all.iter().filter_map(|it| it.current).any(|task| task.status.startup() == Startup::Opening)
+    }
+
+    pub(super) fn has_unschedulable_task(&self) -> bool {
+        self.all.iter().filter_map(|it| it.current).any(is_unschedulable)
     }
 
     pub(super) fn have_finished(&self) -> bool {

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{Completion, Failure, Observer, Replicas, Rollout, State};
-use crate::object::{Member, Revision, Service, Task, TaskState};
+use crate::object::{Member, Revision, Service, Task, TaskState, UpdateState, UpdateStatus};
+use crate::orchestrate::update_status::is_paused;
 use crate::spec::TaskSpec;
 use crate::store::Store;
 use crate::time::Timestamp;
@@ -33,7 +34,6 @@ impl Observer {
         revision: &'a Revision,
         now: Timestamp,
     ) -> StackRollout<'a> {
-        let superseded = || State::Failed(Failure::Superseded);
         let mut members = Vec::new();
         let mut failed = BTreeSet::new();
         // A rollback leaves jobs as they are, even if they have failed.
@@ -44,19 +44,14 @@ impl Observer {
             let service = service.filter(|it| it.spec.stack() == Some(&revision.stack));
             let mut rollout = service.map_or_else(
                 || Rollout {
-                    state: superseded(),
+                    state: State::Failed(Failure::Superseded),
                     replicas: Replicas::default(),
                     awaited: None,
                     update: None,
                 },
-                |service| self.rollout(store, service, now),
+                |service| self.of_member(store, member, service, now),
             );
-            let has_failed = rollout.update.is_some_and(|it| it.failure.is_some());
-            if !has_failed && service.is_some_and(|it| !defines(member, &it.spec.task)) {
-                rollout.state = superseded();
-            } else if let Some(awaited) =
-                rollout.awaited.clone().filter(|it| failed.contains(it.service.as_str()))
-            {
+            if let Some(awaited) = rollout.awaited.clone().filter(|it| failed.contains(it.service.as_str())) {
                 rollout.state = State::Failed(Failure::Dependency(awaited));
             }
             if matches!(rollout.state, State::Failed(_)) {
@@ -64,15 +59,41 @@ impl Observer {
             }
             members.push(MemberRollout { member, service, rollout });
         }
-        let states = members.iter().map(|it| &it.rollout.state);
-        let state = states.min_by_key(|state| match state {
+        let decisive = members.iter().map(|it| &it.rollout).min_by_key(|it| match it.state {
+            // This wait may never end, and must not hide a failure.
+            State::InProgress if it.replicas.has_unschedulable_task() => 3,
             State::InProgress => 0,
             State::Monitoring => 1,
             State::Failed(_) => 2,
-            State::Held => 3,
-            State::Complete(_) => 4,
+            State::Held => 4,
+            State::Complete(_) => 5,
         });
-        StackRollout { state: state.cloned().unwrap_or(State::Complete(Completion::Running)), members }
+        StackRollout {
+            state: decisive.map_or(State::Complete(Completion::Running), |it| it.state.clone()),
+            members,
+        }
+    }
+
+    fn of_member<'a>(
+        &self,
+        store: &'a Store,
+        member: &Member,
+        service: &'a Service,
+        now: Timestamp,
+    ) -> Rollout<'a> {
+        let is_undoing = |it: &UpdateStatus| it.failure.is_some() && it.state != UpdateState::Paused;
+        let has_tasks = defines(member, &service.spec.task);
+        // A paused update fails the revision whenever it began. A rollback to the revision's own spec does not.
+        let is_restored = |it| has_tasks && member.spec.endpoint == service.spec.endpoint && is_undoing(it);
+        let update = service
+            .update
+            .as_ref()
+            .filter(|it| is_paused(service) || (it.index > self.since && !is_restored(*it)));
+        let mut rollout = self.of_update(store, service, update, now);
+        if !has_tasks && !update.is_some_and(is_undoing) {
+            rollout.state = State::Failed(Failure::Superseded);
+        }
+        rollout
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of update order, parallelism and delay.
 
 use super::*;
+use crate::spec::ServiceSpec;
 
 fn ordered(order: UpdateOrder, parallelism: u64) -> UpdateConfig {
     UpdateConfig { parallelism, order, ..UpdateConfig::default() }
@@ -250,4 +251,19 @@ fn update_is_not_completed_while_old_task_is_stopping() {
     let took = until_state(&mut cluster, service, UpdateState::Completed);
     assert_eq!(observed(&cluster, service, TaskState::Running), 1);
     assert!((secs(8)..secs(10)).contains(&took), "the update should end with the old task: {took:?}");
+}
+
+#[test]
+fn start_first_stops_old_task_only_if_new_one_then_fits() {
+    for (constraint, image) in [("node.hostname!=nowhere", NEXT), ("node.hostname==nowhere", GOOD)] {
+        let (mut cluster, service) = updating(1, 1, ordered(UpdateOrder::StartFirst, 1));
+        let change = |spec: &mut ServiceSpec| {
+            spec.task.container.image = NEXT.to_owned();
+            spec.task.placement.max_replicas_per_node = 1;
+            spec.task.placement.constraints = vec![constraint.parse().unwrap()];
+        };
+        cluster.update_service(service, change).unwrap();
+        cluster.run_for(secs(60));
+        assert_eq!(images(&cluster, service), all(image, 1));
+    }
 }

@@ -3,7 +3,7 @@
 use super::releases::{options, roll_back};
 use super::*;
 use crate::command::stack::{Deployment, Options, Plan, Problem, REVISIONS_MAX};
-use crate::label::HTTP;
+use crate::label::{CLIENTS, HTTP};
 use crate::object::Member;
 use crate::port::{Port, Protocol, PublishMode, PublishedPort};
 use crate::rollout::{Failure, Observer, State};
@@ -146,4 +146,68 @@ fn stack_does_not_take_over_a_service_by_its_name() {
     let (mut cluster, _) = updating(1, 1, UpdateConfig::default());
     let refusal = deploy_with(&mut cluster, &options(), &[member("web", NEXT)]).unwrap_err();
     assert!(refusal.to_string().contains("already exists"), "{refusal}");
+}
+
+fn state(cluster: &VirtualCluster) -> State<'_> {
+    let last = cluster.store.revisions("shop").next_back().unwrap();
+    Observer::new(last.since).stack_rollout(&cluster.store, last, cluster.now).state
+}
+
+#[test]
+fn failed_manual_update_does_not_fail_the_revision() {
+    let (mut cluster, _) = updating(1, 1, UpdateConfig::default());
+    deploy(&mut cluster, &[member("app", GOOD)]);
+    let app = named(&cluster, "app").id;
+    set_image(&mut cluster, app, BAD);
+    cluster.run_for(secs(30));
+    assert!(matches!(state(&cluster), State::Complete(_)));
+    deploy(&mut cluster, &[member("app", NEXT)]);
+    assert_eq!(roll_back(&mut cluster).unwrap().restores, Some(1));
+}
+
+#[test]
+fn rollback_skips_revisions_whose_failure_is_in_no_update_status() {
+    let (mut cluster, _) = updating(1, 1, UpdateConfig::default());
+    deploy(&mut cluster, &[member("app", GOOD)]);
+    deploy(&mut cluster, &[member("app", BAD)]);
+    cluster.scale_service(named(&cluster, "app").id, 2).unwrap();
+    deploy(&mut cluster, &[member("app", GOOD), member("new", BAD)]);
+    deploy(&mut cluster, &[member("app", NEXT)]);
+    assert_eq!(roll_back(&mut cluster).unwrap().restores, Some(1));
+}
+
+#[test]
+fn paused_update_is_hidden_neither_by_scaling_nor_by_a_pending_service() {
+    let (mut cluster, _) = updating(1, 1, UpdateConfig::default());
+    let mut pending = member("pending", GOOD);
+    pending.spec.mode = ServiceMode::Replicated { replicas: 2 };
+    pending.spec.task.placement.max_replicas_per_node = 1;
+    for (image, replicas) in [(GOOD, 2), (BAD, 2), (BAD, 1)] {
+        let mut spec = service_spec("app", replicas);
+        image.clone_into(&mut spec.task.container.image);
+        deploy(&mut cluster, &[Member { spec, keeps_scale: false }, pending.clone()]);
+    }
+    assert!(matches!(state(&cluster), State::Failed(Failure::Paused(_))));
+}
+
+#[test]
+fn automatic_rollback_skips_a_version_that_never_ran() {
+    let (mut cluster, _) = updating(1, 1, UpdateConfig::default());
+    cluster.set_image_behaviour(NEXT, Behaviour { step: secs(10), ..Behaviour::default() });
+    for image in [GOOD, NEXT, BAD] {
+        deploy(&mut cluster, &[member("app", image)]);
+    }
+    assert_eq!(named(&cluster, "app").spec.task.container.image, GOOD);
+}
+
+#[test]
+fn pruned_service_returns_with_its_last_restriction() {
+    let mut cluster = VirtualCluster::new(1, 1);
+    let mut members = [member("app", GOOD), member("admin", GOOD)];
+    deploy(&mut cluster, &members);
+    members[1].spec.labels.insert(CLIENTS.to_owned(), "none".to_owned());
+    deploy(&mut cluster, &members);
+    deploy_with(&mut cluster, &Options { prune: true, ..options() }, &members[..1]).unwrap();
+    cluster.change_stack(&options(), |it| it.roll_back(Some(1))).unwrap();
+    assert_eq!(named(&cluster, "admin").spec.labels[CLIENTS], "none");
 }

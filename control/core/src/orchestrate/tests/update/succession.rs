@@ -4,6 +4,7 @@ use super::*;
 use crate::dispatch::{NodeDirectory, full};
 use crate::object::{ContainerStatus, Expectation};
 use crate::port::{Port, Protocol, PublishMode, PublishedPort};
+use crate::spec::ServiceSpec;
 use crate::store::{Transaction, Write};
 
 /// Returns a service with one task that has run for a minute, and publishes its ports 80 and 81.
@@ -96,4 +97,29 @@ fn replacement_requires_published_ports_on_which_old_task_listens() {
             ([80, 9090].into(), [80].into(), grace)
         );
     }
+}
+
+#[test]
+fn rollout_fails_if_replacement_never_listens_on_the_new_target_port() {
+    use crate::rollout::{Failure, Observer, State};
+    let (mut cluster, service) = serving(UpdateOrder::StopFirst, PublishMode::Ingress);
+    let old = cluster.live(service)[0].id;
+    report_ports(&mut cluster, old, &[80]);
+    let change = |spec: &mut ServiceSpec| {
+        spec.task.force_update = 1;
+        spec.endpoint.ports[0].target = Port::new(82).unwrap();
+    };
+    cluster.update_service(service, change).unwrap();
+    cluster.run_for(secs(60));
+    let new = cluster.live(service)[0].id;
+    let mut state_after = |ports: &[u16], seconds, is_expected: fn(&State<'_>) -> bool| {
+        report_ports(&mut cluster, new, ports);
+        let store = &cluster.store;
+        let rollout =
+            Observer::new(0).rollout(store, store.service(service).unwrap(), cluster.now + secs(seconds));
+        assert!(is_expected(&rollout.state), "{:?}", rollout.state);
+    };
+    state_after(&[80], 0, |it| *it == State::InProgress);
+    state_after(&[80], 600, |it| matches!(it, State::Failed(Failure::NotListening(_, 82))));
+    state_after(&[82], 600, |it| matches!(it, State::Complete(_)));
 }

@@ -6,6 +6,15 @@ use mesh_core::spec::{HealthConfig, HealthTest};
 
 use super::*;
 
+fn report_failure(cause: TaskCause, err: &str) -> Step {
+    Step::Report(Report {
+        state: TaskState::Failed,
+        message: "started",
+        err: err.to_owned(),
+        cause: Some(cause),
+    })
+}
+
 fn prepared() -> PreparedTask {
     PreparedTask {
         netns: PathBuf::from("/run/mesh/netns/t"),
@@ -50,7 +59,7 @@ fn oom_kill_is_reported_in_task_error() {
         ..live(TaskState::Running, Wanted::Running)
     };
     let why = "task: non-zero exit (137): out of memory; consider raising --limit-memory";
-    assert_eq!(next(&killed), report(TaskState::Failed, "started", why.to_owned()));
+    assert_eq!(next(&killed), report_failure(TaskCause::Exited, why));
 }
 
 #[test]
@@ -64,13 +73,16 @@ fn evicted_task_fails_only_after_its_process_has_exited() {
 
 #[test]
 fn next_step_of_task_depends_on_its_health_status() {
-    use TaskState::{Failed, Running, Starting};
+    use TaskState::{Running, Starting};
     let run = |state, health| with_health(state, health, Wanted::Running);
     let withdrawn = |run: TaskRun| TaskRun { endpoint_phase: EndpointPhase::Draining, ..run };
     let with_exit = |run: TaskRun, code| TaskRun { process: Process::Exited { code }, ..run };
     let flushed = |run: TaskRun| TaskRun { flushed: true, ..run };
     let failed_report = |code: &str| {
-        report(Failed, "started", format!("task: {code}unhealthy container (health check failed: x)"))
+        report_failure(
+            TaskCause::Unhealthy,
+            &format!("task: {code}unhealthy container (health check failed: x)"),
+        )
     };
     let cases = [
         ("not healthy yet", run(Starting, Health::Starting), Step::Wait),
@@ -103,7 +115,7 @@ fn next_step_of_task_depends_on_its_health_status() {
         (
             "failing, and exited by itself",
             with_exit(run(Running, Health::Failing), 1),
-            report(Failed, "started", "task: non-zero exit (1)".into()),
+            report_failure(TaskCause::Exited, "task: non-zero exit (1)"),
         ),
         (
             "unhealthy, and asked to stop",
@@ -210,7 +222,7 @@ fn each_task_state_has_expected_next_step() {
         (
             "killed",
             TaskRun { process: exited(137), ..live(Running, Wanted::Running) },
-            report(Failed, "started", "task: non-zero exit (137)".into()),
+            report_failure(TaskCause::Exited, "task: non-zero exit (137)"),
         ),
         (
             "exited with code 0",
@@ -220,7 +232,7 @@ fn each_task_state_has_expected_next_step() {
         (
             "ended before it was seen running",
             TaskRun { process: exited(1), ..live(Starting, Wanted::Running) },
-            report(Failed, "started", "task: non-zero exit (1)".into()),
+            report_failure(TaskCause::Exited, "task: non-zero exit (1)"),
         ),
         ("stop: drained first", live(Running, Wanted::Stopped), Step::Place(EndpointPhase::Draining)),
         (
@@ -341,7 +353,7 @@ fn desired_state_maps_to_ready_running_or_stopped() {
 
 #[test]
 fn recovered_task_resumes_from_state_reported_by_runtime() {
-    use TaskState::{Complete, Failed, Preparing, Ready, Running, Starting};
+    use TaskState::{Complete, Preparing, Ready, Running, Starting};
     let found = |state| Some((prepared(), state));
     let up = RunState::Running { pid: 7 };
     let cases = [
@@ -351,14 +363,14 @@ fn recovered_task_resumes_from_state_reported_by_runtime() {
             "exited while the daemon was down",
             Running,
             found(RunState::Exited { code: 3 }),
-            report(Failed, "started", "task: non-zero exit (3)".into()),
+            report_failure(TaskCause::Exited, "task: non-zero exit (3)"),
         ),
-        ("vanished", Running, None, report(Failed, "started", "task: non-zero exit (137)".into())),
+        ("vanished", Running, None, report_failure(TaskCause::Exited, "task: non-zero exit (137)")),
         (
             "vanished while starting",
             Starting,
             None,
-            report(Failed, "started", "task: non-zero exit (137)".into()),
+            report_failure(TaskCause::Exited, "task: non-zero exit (137)"),
         ),
         ("not started", Preparing, None, Step::Run(Operation::Prepare)),
         ("prepared, then lost its namespace", Ready, None, Step::Run(Operation::Prepare)),
