@@ -46,7 +46,8 @@ fn image_imported_on_worker_runs_on_all_nodes() {
     let changes = ["-c", "ENTRYPOINT [\"/bin/whoami\"]", "-c", "ENV WHOAMI_VERSION=mine"];
     lab.ctl_on(2, &[&["image", "import", root, "me/app:1"], &changes[..]].concat()).ok();
     lab.must("service create -d --name unpinned --replicas 0 --no-resolve-image me/app:1");
-    let image = lab.must("service inspect --format {{.Spec.TaskTemplate.ContainerSpec.Image}} unpinned");
+    let image = lab
+        .must("service inspect --format {{.Spec.TaskTemplate.ContainerSpec.Image}}{{.ImageDigest}} unpinned");
     assert_eq!(image.trim(), "me/app:1");
     lab.must("service rm unpinned");
     let spread = ["service", "create", "--name", "web", "--replicas", "2", "--replicas-max-per-node", "1"];
@@ -86,10 +87,12 @@ fn image_imported_on_worker_runs_on_all_nodes() {
     lab.ctl(&["service", "update", "--image", "me/app:1", "web"]).ok();
     assert_version("next");
     let listed = lab.ctl(&["service", "ls"]).ok();
-    assert!(listed.contains(" me/app:1 "), "{listed}");
+    assert!(listed.contains(" me/app:1@"), "{listed}");
 
     // If no node has the image tag any more, `service update --image` must keep the pinned digest.
-    let pinned = || lab.must("service inspect --format {{.Spec.TaskTemplate.ContainerSpec.Image}} web");
+    let pinned = || {
+        lab.must("service inspect --format {{.Spec.TaskTemplate.ContainerSpec.Image}}@{{.ImageDigest}} web")
+    };
     let rename = |old, new| {
         lab.ctl_on(2, &["image", "tag", old, new]).ok();
         lab.ctl_on(2, &["image", "rm", old]).ok();

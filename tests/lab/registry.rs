@@ -182,7 +182,7 @@ fn private_image_is_pulled_with_user_credentials() {
         assert_eq!(seen.len(), 2);
     }
     let shown = ctl(&["service", "inspect", "web"]).ok();
-    assert!(shown.contains(&format!("{image}@sha256:")) && !shown.contains("username"), "{shown}");
+    assert!(shown.contains(r#""ImageDigest": "sha256:"#) && !shown.contains("username"), "{shown}");
     for node in [1, 2] {
         let found = Command::new("grep").args(["-rlF", PASSWORD]).arg(lab.disk(node)).output().unwrap();
         assert_eq!(String::from_utf8_lossy(&found.stdout), "", "the password is on the disk of n{node}");
@@ -227,7 +227,7 @@ fn unused_images_are_removed_when_disk_is_low_if_they_can_be_pulled_again() {
         lab.wait("the task to be prepared", || {
             ctl(&format!("service ps {tag}")).ok().contains("Ready ").then_some(())
         });
-        let format = "{{.Spec.TaskTemplate.ContainerSpec.Image}}";
+        let format = "{{.Spec.TaskTemplate.ContainerSpec.Image}}@{{.ImageDigest}}";
         ctl(&format!("service inspect --format {format} {tag}")).ok().trim().to_owned()
     };
     let [current, old, lost] = ["current", "old", "lost"].map(fetch);

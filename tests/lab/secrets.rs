@@ -75,7 +75,7 @@ fn secrets_and_configs_can_be_managed_through_follower() {
     lab.ctl(&[&swap[..], &["--config-rm", "app", "web"]].concat()).ok();
     let container = lab.api(1, "/services/web")["Spec"]["TaskTemplate"]["ContainerSpec"].clone();
     assert_eq!(container["Secrets"][0]["SecretID"], next.trim());
-    assert!(container.get("Configs").is_none(), "{container}");
+    assert_eq!(container["Configs"], serde_json::json!([]));
     lab.wait("the old secret to become removable", || {
         let removed = lab.ctl_on(FOLLOWER, &["secret", "rm", "key"]);
         (removed.code == 0).then_some(removed.stdout)

@@ -86,10 +86,7 @@ fn service_update_command_exits_with_error_if_new_tasks_fail() {
     lab.ctl(&[&["service", "update"], &flags[..], &["web"]].concat()).ok();
     assert_eq!(images(&lab, "web"), [("mesh/whoami:1".to_owned(), 3)].into());
     let rolled = lab.ctl(&["service", "update", "--image", "mesh/nothing:1", "web"]);
-    fails_with(
-        &rolled,
-        "service rolled back: update rolled back due to failure or early termination of task ",
-    );
+    fails_with(&rolled, "service rolled back due to failure or early termination of task ");
     assert_eq!(images(&lab, "web"), [("mesh/whoami:1".to_owned(), 3)].into());
     assert_eq!(inspect(&lab, "web", "{{.Spec.TaskTemplate.ContainerSpec.Image}}"), "mesh/whoami:1");
 }

@@ -177,9 +177,9 @@ fn signal_during_exec_restores_terminal() {
 
 #[test]
 fn sigint_during_wait_skips_remaining_objects() {
-    for line in ["node demote a b", "service rebalance a b"] {
+    for (line, path) in [("node demote a b", "/watch"), ("service rebalance a b", "/rollout")] {
         let mut command = Meshctl::start(line, Stdio::null());
-        let _watch = command.serve_until("/watch");
+        let _watch = command.serve_until(path);
         assert_eq!(command.stop(Signal::SIGINT).signal(), Some(Signal::SIGINT as i32), "{line}");
     }
 }

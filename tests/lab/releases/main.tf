@@ -29,7 +29,8 @@ resource "docker_service" "full" {
   name = "full"
   task_spec {
     container_spec {
-      image = "busybox:latest"
+      # The provider adds the digest itself, and ignores that difference only if the name has a slash.
+      image = "me/busybox:1"
       args  = ["sleep", "999"]
       env   = { A = "1" }
       healthcheck {
@@ -53,9 +54,12 @@ resource "docker_service" "full" {
     }
     restart_policy {
       condition = "any"
+      # The provider would send 0 for these two, and then report it as a difference.
+      delay  = "1s"
+      window = "10s"
     }
     networks_advanced {
-      name = docker_network.app.id
+      id = docker_network.app.id
     }
   }
   mode {
