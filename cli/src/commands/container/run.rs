@@ -142,8 +142,10 @@ async fn create(args: &RunArgs, client: &Client, output: &mut Output) -> Result<
     let path = format!("/containers/create?name={}", percent_encode(&args.name));
     let spec = spec(args)?;
     let created = match client.http().post::<ContainerCreated>(&path, &spec).await {
-        // A Docker Engine sends no code.
-        Err(CliError::Daemon { status: 404, code: None | Some(ErrorCode::NoSuchImage), .. }) => {
+        // A Docker Engine sends no code, only its own text.
+        Err(CliError::Daemon { status: 404, code, message })
+            if code.map_or_else(|| message.contains("No such image"), |it| it == ErrorCode::NoSuchImage) =>
+        {
             let image = spec["Image"].as_str().unwrap_or_default();
             output.note(&format!("Unable to find image '{image}' locally"));
             image::fetch(image, !output.interactive, client, output).await?;
