@@ -86,6 +86,17 @@ fn image_imported_on_worker_runs_on_all_nodes() {
     assert_version("mine");
     lab.ctl(&["service", "update", "--image", "me/app:1", "web"]).ok();
     assert_version("next");
+    // Docker's CLI asks for a new lookup by sending the placeholder digest of a manager's image.
+    lab.ctl(&["image", "import", root, "me/tool:1"]).ok();
+    lab.must("service create -d --name tool --replicas 0 me/tool:1");
+    let rebuilt = lab.ctl(&["image", "import", "-c", "ENV A=1", root, "me/tool:1"]).ok();
+    lab.shell(
+        "/",
+        &format!("docker -H unix://{} service update -d --image me/tool:1 tool", lab.socket(1).display()),
+    )
+    .ok();
+    assert_eq!(lab.must("service inspect --format {{.ImageDigest}} tool"), rebuilt);
+    lab.must("service rm tool");
     let listed = lab.ctl(&["service", "ls"]).ok();
     assert!(listed.contains(" me/app:1@"), "{listed}");
 

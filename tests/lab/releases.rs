@@ -85,7 +85,6 @@ fn volume_of_image_keeps_its_data_and_prevents_automatic_rollback() {
 fn opentofu_has_empty_plan_after_apply() {
     let lab = Lab::up("tofu", 1);
     import_busybox(&lab, 1);
-    lab.must("image tag busybox me/busybox:1");
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("main.tf"), include_str!("releases/main.tf")).unwrap();
     let script = format!(

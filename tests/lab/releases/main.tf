@@ -29,8 +29,7 @@ resource "docker_service" "full" {
   name = "full"
   task_spec {
     container_spec {
-      # The provider adds the digest itself, and ignores that difference only if the name has a slash.
-      image = "me/busybox:1"
+      image = "busybox:latest"
       args  = ["sleep", "999"]
       env   = { A = "1" }
       healthcheck {

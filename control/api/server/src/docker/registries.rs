@@ -30,7 +30,7 @@ use crate::http::response::until_closed;
 /// The media type of an image config, whose digest is the image ID.
 const CONFIG_MEDIA_TYPE: &str = "application/vnd.oci.image.config.v1+json";
 /// The media type that `GET /distribution/NAME/json` reports with a manifest digest from a registry. If the image is
-/// built in or stored on a manager, the response has the image ID and [`CONFIG_MEDIA_TYPE`] instead.
+/// built in or stored on a manager, the response has a placeholder and [`CONFIG_MEDIA_TYPE`] instead.
 const INDEX_MEDIA_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 
 /// Maximum length of the `X-Registry-Auth` header, in bytes.
@@ -59,7 +59,7 @@ pub async fn check_login(Json(login): Json<Login>) -> Result<JsonResponse<Value>
 }
 
 /// Handles `GET /distribution/NAME/json`, which resolves an image name to a digest. If the image is stored on a
-/// manager, the response has the image ID as the digest. Otherwise the digest comes from the registry.
+/// manager, the response has a placeholder of zeros. Otherwise the digest comes from the registry.
 pub async fn look_up(
     State(api): State<ClusterApi>,
     Path(reference): Path,
@@ -68,13 +68,9 @@ pub async fn look_up(
     let Ok(wanted) = normalize(&reference) else {
         return Err(ApiError::NotFound { kind: "image", reference });
     };
-    let known = if is_built_in(&wanted) {
-        Some(image_pin::BUILT_IN_DIGEST.to_owned())
-    } else {
-        image_pin::find(&api, &wanted).await.map(|found| found.id)
-    };
-    if let Some(id) = known {
-        let descriptor = json!({"MediaType": CONFIG_MEDIA_TYPE, "Digest": id, "Size": 0});
+    if is_built_in(&wanted) || image_pin::find(&api, &wanted).await.is_some() {
+        let descriptor =
+            json!({"MediaType": CONFIG_MEDIA_TYPE, "Digest": image_pin::PLACEHOLDER_DIGEST, "Size": 0});
         return Ok(JsonResponse(json!({"Descriptor": descriptor, "Platforms": []})));
     }
     let RemoteImage { digest, platforms } = query_registry(&wanted, login(&headers)?).await?;

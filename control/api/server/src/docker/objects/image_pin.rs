@@ -26,9 +26,11 @@ use tokio::time::sleep;
 use crate::cluster::ClusterApi;
 use crate::docker::registries::query_registry;
 
-/// The placeholder digest that the API reports for the images that are built into meshd. Without a digest, Docker
-/// clients would print a warning. The placeholder is removed from the image name before a service is stored.
-pub const BUILT_IN_DIGEST: &str = "sha256:0000000000000000000000000000000000000000000000000000000000000000";
+/// The digest that the API reports for images that are built into meshd or stored on a manager. Without a digest, Docker
+/// clients would print a warning. They append it to the name, and Terraform would see a real one as a change. [`pin`]
+/// removes the placeholder, and takes it as a request to look the image up again.
+pub const PLACEHOLDER_DIGEST: &str =
+    "sha256:0000000000000000000000000000000000000000000000000000000000000000";
 
 /// Delay before an image lookup is retried because some managers did not respond. The delay gives the managers time to
 /// reconnect after a leader change.
@@ -72,17 +74,17 @@ pub async fn pin(
     current: Option<&Spec>,
     login: Option<Login>,
 ) -> Pinned {
+    let mut refresh = lookup.refresh;
     if let Some(container) = &mut wanted.task_template.container_spec
-        && let Some((name, BUILT_IN_DIGEST)) = container.image.split_once('@')
+        && let Some((name, PLACEHOLDER_DIGEST)) = container.image.split_once('@')
     {
         container.image.truncate(name.len());
+        refresh = true;
     }
     // The conversion of the spec reports an invalid name.
     let Ok(reference) = normalize(wanted.image()) else { return Pinned::default() };
     let current_image = current.map(|spec| spec.task.container.image.as_str());
-    if !lookup.refresh
-        && current.is_some_and(|it| normalize(show_spec(it).image()).as_ref() == Ok(&reference))
-    {
+    if !refresh && current.is_some_and(|it| normalize(show_spec(it).image()).as_ref() == Ok(&reference)) {
         return Pinned { image: current_image.map(str::to_owned), warning: None };
     }
     let is_final = reference.contains('@') || current_image == Some(&reference) || is_built_in(&reference);
