@@ -174,6 +174,9 @@ fn image_gc_keeps_imports_rollback_images_and_last_copies() {
     for tag in [2, 3] {
         lab.wait("n2 to fetch the image", || present(2)[tag - 2].then_some(()));
         lab.must(&format!("service update -d --image app:{tag} web"));
+        // A rollback skips a version that is replaced during its update, before any of its tasks has run.
+        let state = || lab.api(1, "/services/web")["UpdateStatus"]["State"].clone();
+        lab.wait("the end of the update", || (state() != "updating").then_some(()));
     }
     wait_for_log(&lab, 2, "removed an unused image", "app:1@");
     lab.wait("n2 to fetch the image", || present(2)[2].then_some(()));
