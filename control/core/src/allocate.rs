@@ -23,4 +23,5 @@ pub(crate) use subnet::{
     check_excludes_node_addresses, check_gateway_overlaps, choose_gateway_subnet, choose_subnet, next_vni,
     overlap, present_nodes, specific_routes,
 };
-use task_endpoints::{AddressError, task_endpoints, task_networks};
+pub(crate) use task_endpoints::task_networks;
+use task_endpoints::{AddressError, task_endpoints};

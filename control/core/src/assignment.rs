@@ -5,6 +5,7 @@
 //! applies each update, and `launch.rs` in the same directory turns an assigned task into a request to the runtime.
 
 mod compare;
+mod held_task;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -22,6 +23,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use compare::{directory_digest, is_same_work};
+pub use held_task::HeldTask;
 pub use settings::{ClusterSettings, GatewayView};
 
 use crate::balancing::{Balancing, Canary};

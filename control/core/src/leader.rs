@@ -16,6 +16,7 @@
 //! See `leader/liveness.rs` for the path from a node going down to the replacement of its tasks, and `dispatch.rs`
 //! for the path from a failed health check to the load balancers.
 
+mod adoption;
 mod clock_skew;
 mod departure_tracker;
 mod encryption;
@@ -47,6 +48,7 @@ use crate::scheduler::Scheduler;
 use crate::store::{Change, Delta, History, Object, Store};
 use crate::text;
 use crate::time::Timestamp;
+use adoption::Adoption;
 use clock_skew::SkewedTasks;
 use departure_tracker::DepartureTracker;
 use in_flight::InFlight;
@@ -83,6 +85,7 @@ pub struct Leader {
     in_flight: InFlight,
     skewed: SkewedTasks,
     liveness: Liveness,
+    adoption: Adoption,
     orphans: Orphans,
     removed_networks: RemovedNetworks,
     reports: StatusReports,
@@ -112,6 +115,7 @@ impl Leader {
             in_flight: InFlight::default(),
             skewed: SkewedTasks::new(store, now),
             liveness: Liveness::new(store, now),
+            adoption: Adoption::new(store, now),
             orphans: Orphans::new(store, now),
             removed_networks: RemovedNetworks::new(store),
             reports: StatusReports::default(),
@@ -158,7 +162,8 @@ impl Leader {
             self.liveness.extend_deadlines_after_stall(requested_wake, now);
         }
         self.handle(event, now, &mut actions);
-        self.liveness.expire(now);
+        self.liveness.expire(&self.store, now);
+        self.adoption.expire(now);
         actions.overdue = self.departures.expire(&self.store, now);
         if self.in_flight.is_done(self.store.index(), now) && self.has_work(now) {
             self.propose(now, entropy, &mut actions);
@@ -193,6 +198,7 @@ impl Leader {
                     }
                 }
             }
+            Event::TasksHeld { node, tasks } => self.adoption.report(&self.store, node, tasks),
             Event::SessionOpened { node, session, description, addr, data_path_addr, source, held } => {
                 let registration = Registration::new(&self.store, *description, addr, data_path_addr, source);
                 self.open(node, session, registration, held, now, actions);
@@ -200,9 +206,12 @@ impl Leader {
             Event::SessionClosed { node, session } => self.close(node, session),
             Event::Heartbeat { node, session } => drop(self.record_heartbeat(node, session, now, actions)),
             Event::Statuses { node, session, number, statuses } => {
-                if self.record_heartbeat(node, session, now, actions)
-                    && self.reports.add(&self.store, node, session, number, statuses).is_err()
-                {
+                if !self.record_heartbeat(node, session, now, actions) {
+                    return;
+                }
+                if self.reports.add(&self.store, node, session, number, statuses).is_ok() {
+                    self.liveness.record_report(node);
+                } else {
                     self.close(node, session);
                     actions.close.push((session, SessionEnd::Busy));
                 }
@@ -215,6 +224,7 @@ impl Leader {
             }
             Event::Applied { node, session, version } => {
                 if self.record_heartbeat(node, session, now, actions) {
+                    self.liveness.record_report(node);
                     self.dispatcher.applied(node, version);
                     self.departures.applied(&self.store, self.dispatcher.convergence(), node);
                 }
@@ -254,7 +264,7 @@ impl Leader {
             self.reports.close(old);
             actions.close.push((old, SessionEnd::Replaced));
         }
-        if self.dispatcher.is_open(node, session) {
+        if self.adoption.defers(&self.store, node) || self.dispatcher.is_open(node, session) {
             return;
         }
         let first = self.dispatcher.open(&self.store, &self.history, node, session, held);
@@ -298,6 +308,12 @@ impl Leader {
                 let end = if gone { SessionEnd::Removed } else { SessionEnd::Left };
                 actions.close.push((session, end));
             }
+            if let Some(node) = self.adoption.observe(change)
+                && let Some(session) = self.liveness.session(node)
+            {
+                self.close(node, session);
+                actions.close.push((session, SessionEnd::Adopted));
+            }
         }
         let store = self.store.clone();
         self.observe(&store, changes);
@@ -306,24 +322,32 @@ impl Leader {
     }
 
     /// Returns the timers that lead to new writes.
-    fn planning_timers(&self) -> [Option<Timestamp>; 6] {
-        [
-            self.reports.wake_at(),
+    fn planning_timers(&self) -> impl Iterator<Item = Timestamp> {
+        let stages = [
             self.orchestrator.wake_at(),
             self.orphans.wake_at(),
             self.allocator.wake_at(),
             self.volume_tracker.wake_at(),
             self.volumes.wake_at(),
-        ]
+        ];
+        stages.into_iter().filter(|_| !self.adoption.is_active()).chain([self.reports.wake_at()]).flatten()
     }
 
     fn has_work(&self, now: Timestamp) -> bool {
-        self.planning_timers().into_iter().flatten().any(|at| at <= now)
+        self.planning_timers().any(|at| at <= now)
             || self.skewed.has_work()
             || (self.recheck_encryption && encryption::is_active(&self.store))
             || self.liveness.has_work()
             || self.reports.has_work()
-            || self.removed_networks.has_work()
+            || if self.adoption.is_active() {
+                self.adoption.has_work()
+            } else {
+                self.has_orchestration_work()
+            }
+    }
+
+    fn has_orchestration_work(&self) -> bool {
+        self.removed_networks.has_work()
             || self.departures.has_work()
             || self.volume_tracker.has_work()
             || self.volumes.has_work()
@@ -354,18 +378,24 @@ impl Leader {
     fn plan(&mut self, draft: &mut Draft<'_>) {
         self.liveness.plan(draft);
         self.reports.plan(draft);
+        if self.adoption.is_active() {
+            if self.adoption.has_work() {
+                self.adoption.plan(draft);
+            }
+            return self.observe_draft(draft);
+        }
         self.orphans.plan(draft);
         self.removed_networks.plan(draft);
         self.departures.plan(draft);
         self.observe_draft(draft);
-        self.volume_tracker.plan(draft, &self.scheduler);
+        self.volume_tracker.plan(draft, &mut self.scheduler);
         self.observe_draft(draft);
-        self.volumes.plan(draft, &self.scheduler);
+        self.volumes.plan(draft, &mut self.scheduler);
         self.observe_draft(draft);
         self.orchestrator.plan(draft);
         self.observe_draft(draft);
         // New tasks can mount new volumes.
-        self.volume_tracker.plan(draft, &self.scheduler);
+        self.volume_tracker.plan(draft, &mut self.scheduler);
         self.observe_draft(draft);
         self.allocator.plan(draft);
         self.observe_draft(draft);
@@ -386,7 +416,7 @@ impl Leader {
             self.volumes.observe(store, change);
             self.orchestrator.observe(store, change);
             self.allocator.observe(store, change);
-            self.scheduler.observe(change);
+            self.scheduler.observe(store, change);
         }
     }
 
@@ -398,7 +428,8 @@ impl Leader {
             Object::Node(node) => {
                 self.liveness.requeue(node.id);
                 if let Some(node) = self.store.node(node.id) {
-                    self.scheduler.observe(&Change::Node(Delta { old: None, new: Some(node.clone()) }));
+                    self.scheduler
+                        .observe(&self.store, &Change::Node(Delta { old: None, new: Some(node.clone()) }));
                 }
             }
             Object::Task(task) => {
@@ -409,6 +440,7 @@ impl Leader {
                 self.orchestrator.requeue(task.service);
                 self.allocator.requeue(task.id);
                 self.scheduler.requeue(task.id, self.store.task(task.id));
+                self.scheduler.reserve(&self.store, task.id);
             }
             Object::Service(service) => self.orchestrator.requeue(service.id),
             Object::Network(network) => {
@@ -419,10 +451,12 @@ impl Leader {
                 self.volume_tracker.requeue(&set.names);
                 self.volumes.requeue(&self.store, set);
                 self.scheduler.recheck_volumes();
+                self.scheduler.reserve_for_volumes(&self.store, &set.names);
             }
             Object::Volume(volume) => {
                 self.volume_tracker.requeue([&volume.name]);
                 self.scheduler.recheck_volumes();
+                self.scheduler.reserve_for_volumes(&self.store, [&volume.name]);
             }
             Object::Cluster(_)
             | Object::Secret(_)
@@ -433,10 +467,15 @@ impl Leader {
     }
 
     fn next_wake(&self) -> Option<Timestamp> {
-        let own = [self.liveness.wake_at(), self.in_flight.wake_at(), self.departures.wake_at()];
+        let own = [
+            self.liveness.wake_at(),
+            self.in_flight.wake_at(),
+            self.departures.wake_at(),
+            self.adoption.wake_at(),
+        ];
         // The timers for orchestration, orphaned tasks and volumes lead to new writes, so ignore them while a batch of
         // transactions is being committed. The leader wakes up anyway when the batch ends.
-        let waits = self.planning_timers().into_iter().filter(|_| self.in_flight.is_idle());
-        own.into_iter().chain(waits).flatten().min()
+        let waits = self.planning_timers().filter(|_| self.in_flight.is_idle());
+        own.into_iter().flatten().chain(waits).min()
     }
 }

@@ -6,6 +6,7 @@ mod local_data;
 mod network;
 mod node;
 mod release;
+mod restart;
 mod succession;
 mod task_state;
 mod update;
@@ -35,8 +36,9 @@ pub use certificate::{
 pub use cron::{EndedRun, ScheduleStatus};
 pub use local_data::{AnonymousVolumes, DirectoryPin, LocalData};
 pub use network::{GATEWAY_NETWORK, Network, TaskEndpoint};
-pub use node::{ManagerStatus, Node, NodeDescription, NodeState, NodeStatus};
+pub use node::{ManagerStatus, Node, NodeDescription, NodeState, NodeStatus, Silence};
 pub use release::{Member, Release, Revision};
+pub use restart::RestartLabels;
 pub use succession::{Expectation, LISTENING_MAX, Startup, Succession};
 pub use task_state::{ContainerStatus, Health, TaskCause, TaskDeparture, TaskState, TaskStatus};
 pub use update::{CanaryStage, UpdateFailure, UpdateState, UpdateStatus};
@@ -328,6 +330,9 @@ pub struct Task {
     /// The expectations that follow from the task that this one replaces, or `None` for a replica's first start.
     #[n(22)]
     pub succession: Option<Box<Succession>>,
+    /// The service's current labels that the task's node needs to restart the task without a manager.
+    #[cbor(n(23), skip_if = "mesh_encoding::is_default")]
+    pub restart_labels: RestartLabels,
 }
 
 impl Task {
@@ -365,6 +370,7 @@ impl Task {
             stamps: BTreeMap::new(),
             inherited: None,
             succession: None,
+            restart_labels: RestartLabels::of(service),
         };
         Self { volumes: template::volume_names(&task), ..task }
     }
@@ -429,9 +435,12 @@ impl Task {
     /// Returns whether the task belongs to a job and its program may be running. The node's report of a start can be
     /// late.
     pub(crate) fn is_job_in_progress(&self) -> bool {
-        self.job_iteration.is_some()
-            && self.should_run()
-            && self.desired_state != TaskState::Ready
+        self.job_iteration.is_some() && self.may_be_running()
+    }
+
+    /// Returns whether the task's node has been asked to run the task, and has not reported its end.
+    pub(crate) fn may_be_running(&self) -> bool {
+        self.desired_state == TaskState::Running
             && (TaskState::Assigned..=TaskState::Running).contains(&self.status.state)
     }
 
@@ -497,7 +506,7 @@ impl Service {
 
     /// Returns the condition under which a task of the service with the spec `task` is restarted.
     pub(crate) fn restart_condition(&self, task: &TaskSpec) -> RestartCondition {
-        if self.spec.labels.parsed().keep_running { RestartCondition::Any } else { task.restart.condition }
+        RestartLabels::of(self).condition(task)
     }
 
     /// Returns whether the service joins the ingress network. Every service that publishes a port does, even in host

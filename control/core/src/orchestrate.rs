@@ -10,7 +10,7 @@
 //! 2. Spec versions: [`outdated`], [`update_status`], [`spec_change`], [`dependencies`], [`successor_version`].
 //! 3. Whether a task may be restarted: [`restart_policy`].
 //! 4. Creating, replacing and removing tasks: [`succession`], [`slot_operations`], [`restart`].
-//! 5. Reconciling one slot: [`slot_reconciler`].
+//! 5. Reconciling one slot: [`slot_tasks`], [`slot_reconciler`].
 //! 6. Whole services: [`replicated`], [`global`], [`job`], rolling updates ([`update`]) and [`rebalance`].
 //! 7. The runs of scheduled jobs: [`timetable`], [`cron`].
 
@@ -30,6 +30,7 @@ pub mod rollout;
 mod slot;
 mod slot_operations;
 mod slot_reconciler;
+mod slot_tasks;
 pub(crate) mod spec_change;
 mod succession;
 mod successor_version;

@@ -7,6 +7,8 @@
 //! Tasks with the same spec are scheduled as a group. When a node changes, only that node is checked against the
 //! waiting groups, so a change stays cheap with many nodes or pending tasks.
 //!
+//! The scheduler also chooses the nodes of new and moving volumes, by placing their tasks (`scheduler/volumes.rs`).
+//!
 //! Once an assignment is committed, the dispatcher (`dispatch.rs`) sends the task to the node's agent.
 
 mod candidates;
@@ -20,15 +22,17 @@ mod preference_tree;
 mod score;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::draft::{Draft, with_state};
 use crate::id::{NodeId, TaskId};
-use crate::object::{Node, Service, Task, TaskState};
-use crate::spec::{Availability, ResourceAmount};
-use crate::store::{Change, Delta, Store, VolumeGroup, VolumeObstacle};
+use crate::object::{Node, Task, TaskState};
+use crate::spec::Availability;
+use crate::store::{Change, Delta, Store, VolumeObstacle};
+use crate::time::Timestamp;
 use candidates::Candidates;
 use failures::Failures;
 use filter::Explanation;
@@ -55,12 +59,16 @@ impl Scheduler {
         let mut pending = PendingTasks::default();
         store.tasks().filter(|task| is_pending(task)).for_each(|task| pending.add(task));
         let (loads, failures) = (NodeLoads::new(store), Failures::default());
-        Self { loads, failures, pending, blocked: BTreeSet::new(), is_recheck_due: false }
+        let mut scheduler =
+            Self { loads, failures, pending, blocked: BTreeSet::new(), is_recheck_due: false };
+        scheduler.reserve_for_volumes(store, store.volume_sets().flat_map(|set| &set.names));
+        scheduler
     }
 
     /// Updates the node loads and pending tasks from a change to the store. `change` is either committed or part of the
     /// transaction that is being built.
-    pub(crate) fn observe(&mut self, change: &Change) {
+    pub(crate) fn observe(&mut self, store: &Store, change: &Change) {
+        self.update_reservations(store, change);
         if matches!(change, Change::Node(_) | Change::Service(_) | Change::Volume(_) | Change::VolumeSet(_)) {
             self.recheck_volumes();
         }
@@ -161,55 +169,10 @@ impl Scheduler {
     }
 
     /// Returns the nodes that could run `task` now, best first. Does not reserve any resources on those nodes.
-    fn rank_nodes(&self, task: &Task, draft: &Draft<'_>) -> Vec<NodeId> {
-        let scorer = self.scorer(task, draft);
+    fn rank_nodes(&self, task: &Task, now: Timestamp) -> Vec<NodeId> {
+        let scorer = Scorer { loads: &self.loads, failures: &self.failures, task, now };
         let mut candidates = Candidates::new(scorer);
         std::iter::from_fn(move || candidates.take_best(scorer)).collect()
-    }
-
-    /// Returns the nodes that could run all tasks of `group` with their services' current specs, best first. Prefers
-    /// the nodes that also suit the services without tasks. The tasks that are assigned to `home` need no further
-    /// resources.
-    pub(crate) fn rank_for_volumes(
-        &self,
-        draft: &Draft<'_>,
-        group: &VolumeGroup,
-        home: Option<NodeId>,
-    ) -> Vec<NodeId> {
-        let (mut samples, mut total) = (BTreeMap::new(), ResourceAmount::default());
-        let is_home = |task: &Task| task.status.state >= TaskState::Assigned && task.node == home;
-        let arriving = group.tasks.iter().filter(|task| !is_home(task));
-        for service in arriving.filter_map(|task| group.services.get(&task.service)) {
-            let needs = service.spec.task.resources.reservations;
-            total.nano_cpus = total.nano_cpus.saturating_add(needs.nano_cpus);
-            total.memory_bytes = total.memory_bytes.saturating_add(needs.memory_bytes);
-            samples.entry(service.id).or_insert_with(|| Task::sample(service, 1));
-        }
-        let is_active = |service: &&Arc<Service>| {
-            service.spec.mode.is_global()
-                || (service.schedule.is_some() && group.tasks.is_empty())
-                || group.tasks.iter().any(|task| task.service == service.id)
-        };
-        let active: Vec<_> = group.services.values().filter(is_active).collect();
-        let mut samples = samples.into_values();
-        let Some(mut first) = samples.next().or_else(|| Some(Task::sample(active.first()?, 1))) else {
-            return Vec::new();
-        };
-        Arc::make_mut(&mut first.spec).resources.reservations = total;
-        let mut nodes = self.rank_nodes(&first, draft);
-        for other in samples {
-            let fitting = self.rank_nodes(&other, draft);
-            nodes.retain(|node| fitting.contains(node));
-        }
-        let suits = |node: &NodeId, service: &Service| {
-            self.loads.get(*node).is_some_and(|(node, _)| is_suitable(node, &service.spec.task))
-        };
-        nodes.retain(|node| active.iter().all(|service| suits(node, service)));
-        for pin in group.tasks.iter().filter_map(|task| draft.store().directory_pin(task)) {
-            nodes.retain(|node| *node == pin.node);
-        }
-        nodes.sort_by_key(|node| !group.services.values().all(|service| suits(node, service)));
-        nodes
     }
 
     /// Sets a task aside if it mounts a volume with cluster scope and cannot start on that volume's node yet, or if
@@ -223,7 +186,7 @@ impl Scheduler {
             }
             None if !store.has_cluster_volumes(task) || is_there() => return false,
             None | Some((_, VolumeObstacle::Preparing)) => String::new(),
-            Some((_, VolumeObstacle::Unplaced)) if self.rank_nodes(task, draft).is_empty() => {
+            Some((_, VolumeObstacle::Unplaced)) if self.rank_nodes(task, draft.now()).is_empty() => {
                 Explanation::of(&self.loads, task).to_string()
             }
             Some((name, obstacle)) => store.describe_wait(name, obstacle),

@@ -23,6 +23,7 @@ mod read;
 mod routes;
 mod snapshot;
 mod stacks;
+mod stale_nodes;
 #[cfg(test)]
 mod tests;
 mod transaction;
@@ -48,7 +49,7 @@ pub use history::{HISTORY_CHANGES, History};
 pub use lookup::{LookupError, ObjectKind, pick_one};
 pub use transaction::{Change, Conflict, Delta, Expect, Key, Object, Transaction, UniqueValue, Write};
 pub use volume_status::{StampOrder, VolumeObstacle};
-pub(crate) use volumes::VolumeGroup;
+pub(crate) use volumes::{VolumeGroup, may_stay};
 
 /// The state of the cluster as of one Raft log entry.
 ///
@@ -122,4 +123,6 @@ pub struct Store {
     volume_copies: OrdSet<(String, NodeId)>,
     /// The nodes whose volume reports come from a cluster backup.
     outdated_reports: OrdSet<NodeId>,
+    /// The stale nodes that can delay the replacement of tasks.
+    stale_nodes: OrdSet<NodeId>,
 }

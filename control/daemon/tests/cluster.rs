@@ -329,6 +329,7 @@ async fn manager_closes_session_when_agent_stops_reading() {
     let channel = mesh_rpc::client::connect(cluster.addr().to_string(), tls.into()).await.unwrap();
     let description = NodeDescription { hostname: "m1".into(), ..NodeDescription::default() };
     let hello = Hello {
+        tasks: None,
         description: Some(seal(&description)),
         advertise_addr: "192.0.2.11".into(),
         data_path_addr: "192.0.2.11".into(),

@@ -68,8 +68,13 @@ impl Rogue {
         change(&mut description);
         let address = node_name(NODE).address().to_string();
         let (advertise_addr, data_path_addr) = (address.clone(), address);
-        let hello =
-            Hello { description: Some(seal(&description)), advertise_addr, data_path_addr, held: None };
+        let hello = Hello {
+            description: Some(seal(&description)),
+            advertise_addr,
+            data_path_addr,
+            held: None,
+            tasks: None,
+        };
         let (sender, messages) = mpsc::channel(16);
         sender.try_send(AgentMessage { kind: Some(Kind::Hello(hello)) }).unwrap();
         let (mut client, heartbeats) = (

@@ -119,6 +119,7 @@ pub fn counts(service: &Service, store: &Store) -> ServiceStatus {
     let run = service.job.map(|job| job.iteration);
     let tasks = store.service_tasks(service.id);
     let tasks = tasks.filter(|task| run.is_none() || task.job_iteration == run);
+    let tasks = tasks.filter(|task| !store.is_absent_global_task(task));
     let is_lost = |task: &Task| {
         let node = task.node.and_then(|node| store.node(node));
         task.status.state == TaskState::Running

@@ -5,8 +5,8 @@ use mesh_api::engine::task::{
     TaskStatus,
 };
 use mesh_api::engine::{Map, Version};
-use mesh_core::label::ATTACHMENT;
-use mesh_core::object::{Network, Task, TaskCause, TaskEndpoint, TaskState};
+use mesh_core::label::{AT_MOST_ONCE, ATTACHMENT};
+use mesh_core::object::{Network, Node, NodeState, Task, TaskCause, TaskEndpoint, TaskState};
 use mesh_core::store::Store;
 
 use super::generic;
@@ -97,9 +97,14 @@ pub fn error_text(task: &Task, store: &Store) -> String {
         format!(
             "waiting for the task's node to report the result; `meshctl service {verb}` runs the job again"
         )
+    } else if let Some(node) = awaited_twin_node(task, store) {
+        format!(
+            "waiting for node {node}, which may still run this replica ({AT_MOST_ONCE}); if the node is off, run \
+             `meshctl node rm {node}`"
+        )
     } else if store.waits_for_node_recovery(task) {
         format!("waiting because the node that holds the task's volume is down ({MOVE_WITHOUT_DATA_HINT})")
-    } else if let Some(text) = volume_move(task, store) {
+    } else if let Some(text) = store.describe_stale_wait(task).or_else(|| volume_move(task, store)) {
         text
     } else if is_bound && !err.is_empty() && store.has_cluster_volumes(task) {
         format!("{err}: the task must run on the node that holds its volume (see `meshctl volume move`)")
@@ -107,9 +112,30 @@ pub fn error_text(task: &Task, store: &Store) -> String {
         format!("{err}: the task must run on the node that holds its volume ({MOVE_WITHOUT_DATA_HINT})")
     } else if store.is_held_back(task) {
         "update postponed until this task's node accepts new tasks".to_owned()
+    } else if let Some(node) =
+        down_node(task, store).filter(|_| task.should_run() && task.status.state <= TaskState::Running)
+    {
+        format!("the task's state is unknown, because node {} is down", node.description.hostname)
+    } else if err.is_empty() && task.status.restarts() > 0 {
+        format!("restarted by its node while no manager was reachable (restarts: {})", task.status.restarts())
     } else {
         missing_address(task, store).unwrap_or(err).to_owned()
     }
+}
+
+fn down_node<'s>(task: &Task, store: &'s Store) -> Option<&'s Node> {
+    Some(store.node(task.node?).filter(|node| node.status.state == NodeState::Down)?)
+}
+
+/// Returns the name of the node for which `task` waits only so that its replica does not run twice.
+fn awaited_twin_node<'s>(task: &Task, store: &'s Store) -> Option<&'s str> {
+    let node = if task.desired_state == TaskState::Ready {
+        &**store.possible_twin_node(task)?
+    } else {
+        down_node(task, store)
+            .filter(|_| task.restart_labels.at_most_once && store.waits_for_node_recovery(task))?
+    };
+    Some(&node.description.hostname)
 }
 
 /// Describes the address that a serving task still needs for its service's first published port or route. The leader

@@ -55,6 +55,8 @@ pub struct Opened {
     /// Version and digest of the assignments (tasks and network state) that the agent still has from an earlier
     /// session.
     pub held: Option<AssignmentDigest>,
+    /// The tasks that the node has been asked to run, if the message lists them.
+    pub tasks: Option<Vec<mesh_core::assignment::HeldTask>>,
     /// The queue of messages to the agent. The value is `None` if the agent sent `Hello` again on an open session,
     /// because that session already has a queue.
     pub outbound: Option<Outbound>,
@@ -251,8 +253,12 @@ impl<'a> Term<'a> {
     /// Registers an agent's session and returns the `SessionOpened` event for it. Returns `None` if the agent has
     /// repeated its `Hello` message, but the session has already ended.
     fn opened(&mut self, opened: Opened) -> Option<Event> {
-        let Opened { node, session, description, addr, data_path_addr, source, held, outbound } = opened;
+        let Opened { node, session, description, addr, data_path_addr, source, held, tasks, outbound } =
+            opened;
         self.sessions.extend(outbound.map(|outbound| (session, (node, outbound))));
+        if let Some(tasks) = tasks.filter(|_| self.sessions.contains_key(&session)) {
+            self.step(Event::TasksHeld { node, tasks });
+        }
         let description = Box::new(description);
         let event = Event::SessionOpened { node, session, description, addr, data_path_addr, source, held };
         Some(event).filter(|_| self.sessions.contains_key(&session))

@@ -108,6 +108,15 @@ crate::labels!(NodeValues for Node {
         default: None => "No zone",
         if_invalid: None => "the default",
     }
+
+    /// Lets updates and replacements continue while the node's meshd does not respond, even if the new tasks cannot reach
+    /// the services on the node.
+    IGNORE_IF_STALE = "mesh.ignore-if-stale" => ignore_if_stale: bool {
+        since: 4,
+        parse: Value::switch => "`on`, `off`",
+        default: false => "`off`",
+        if_invalid: false => "`off`",
+    }
 });
 
 crate::labels!(NetworkValues for Network {});

@@ -108,6 +108,15 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
         if_invalid: false => "`off`",
     }
 
+    /// Never runs two tasks of one replica at the same time. A task on a node that is down is not replaced until the node
+    /// returns or is removed, and updates stop the old task first.
+    AT_MOST_ONCE = "mesh.at-most-once" => at_most_once: bool {
+        since: 4,
+        parse: Value::switch => "`on`, `off`",
+        default: false => "`off`",
+        if_invalid: true => "`on`",
+    }
+
     /// Keeps each replica on the node where it has mounted a writable directory of a local disk.
     PIN_DIRECTORIES = "mesh.pin-directories" => pin_directories: bool {
         since: 4,

@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 use super::{AssignmentChanges, AssignmentSet, ClusterNames, PeerView};
 use crate::id::{NodeId, ServiceId};
 use crate::name::Name;
-use crate::object::{AllocatedPort, Succession, Task, TaskDeparture, TaskEndpoint, TaskState};
+use crate::object::{AllocatedPort, RestartLabels, Succession, Task, TaskDeparture, TaskEndpoint, TaskState};
 use crate::spec::{GenericAmount, TaskSpec};
 use crate::time::Timestamp;
 
@@ -49,6 +49,8 @@ struct AgentWork<'a> {
     departure: Option<TaskDeparture>,
     #[n(12)]
     succession: Option<&'a Succession>,
+    #[n(13)]
+    restart_labels: RestartLabels,
 }
 
 impl<'a> AgentWork<'a> {
@@ -67,6 +69,7 @@ impl<'a> AgentWork<'a> {
             start_at: task.start_at,
             departure: task.departure,
             succession: task.succession.as_deref(),
+            restart_labels: task.restart_labels,
         }
     }
 }

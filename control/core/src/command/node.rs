@@ -326,6 +326,8 @@ pub(super) fn new_node(request: JoinNode, version: ClusterVersion) -> Result<Nod
         is_data_path_unproven: true,
         assigned_number: None,
         nat_addr: None,
+        silence: crate::object::Silence::default(),
+        awaits_adoption: false,
     };
     Ok(Node { id, meta: Meta::default(), spec, description, status, manager, issuer })
 }

@@ -30,6 +30,11 @@ pub fn rebalance_service(
     if service.spec.is_pinned_by_volumes(&service.spec.task) {
         return Err(Refusal::PinnedByVolumes { service: service.spec.name.to_string() });
     }
+    if service.spec.labels.parsed().at_most_once {
+        let reason =
+            "a rebalance would start each new task before the old one stops; use `service update --force`";
+        return Err(Refusal::invalid(format!("label {}", crate::label::AT_MOST_ONCE), reason));
+    }
     if parallelism == 0 {
         return Err(Refusal::invalid("parallelism", "must be at least 1"));
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::node::{JoinNode, disambiguate_hostname, new_node};
 use super::{find, tunnel};
 use crate::id::NodeId;
-use crate::object::{Cluster, Node, NodeState, Task, TaskState, VNI_MAX, Volume, VolumeSet};
+use crate::object::{Cluster, Node, NodeState, Silence, VNI_MAX, Volume, VolumeSet};
 use crate::refusal::Refusal;
 use crate::spec::Role;
 use crate::store::{Expect, Key, Store, Transaction, Write};
@@ -59,6 +59,7 @@ pub fn restore_cluster(
         }
         let mut node = restored_node(node, &manager, cluster.spec.replace_after, now);
         distrust_report(&mut node);
+        node.status.awaits_adoption = true;
         Write::update(node.into())
     };
     let mut writes: Vec<_> = cancel_volume_work(backup).chain(others.map(write)).collect();
@@ -68,6 +69,7 @@ pub fn restore_cluster(
     writes.push(match backup.node(manager.id) {
         Some(replaced) => {
             manager.meta = replaced.meta;
+            manager.status.awaits_adoption = true;
             manager.spec.name.clone_from(&replaced.spec.name);
             manager.spec.labels.clone_from(&replaced.spec.labels);
             Write::update(manager.into())
@@ -82,7 +84,7 @@ fn distrust_report(node: &mut Node) {
     node.description.volumes.get_or_insert_default().is_outdated = true;
 }
 
-/// Returns the writes that cancel the moves, stamps and task starts that were in progress for volumes with cluster
+/// Returns the writes that cancel the moves and stamps that were in progress for volumes with cluster
 /// scope. The lost managers may have completed them long ago, so repeating them could make old data current.
 fn cancel_volume_work(backup: &Store) -> impl Iterator<Item = Write> {
     let has_cluster_scope =
@@ -91,10 +93,7 @@ fn cancel_volume_work(backup: &Store) -> impl Iterator<Item = Write> {
     let sets = moving.map(|set| VolumeSet { transfer: None, ..VolumeSet::clone(set) }.into());
     let pending = backup.volumes().filter(|volume| volume.pending.is_some());
     let volumes = pending.map(|it| Volume { pending: None, error: None, ..Volume::clone(it) }.into());
-    let is_starting = |task: &Task| task.should_run() && task.status.state < TaskState::Running;
-    let starting = backup.tasks().filter(move |task| !task.stamps.is_empty() && is_starting(task));
-    let tasks = starting.map(|task| Task { desired_state: TaskState::Shutdown, ..Task::clone(task) }.into());
-    sets.chain(volumes).chain(tasks).map(Write::update)
+    sets.chain(volumes).map(Write::update)
 }
 
 /// Returns `node`, a node from the backup, with its initial role and status in the restored cluster. `manager` is the
@@ -104,6 +103,7 @@ fn restored_node(node: &Node, manager: &Node, replace_after: Duration, now: Time
     let has_lost_address = node.status.number() == manager.status.number();
     let mut node = node.clone();
     (node.spec.role, node.manager) = (Role::Worker, None);
+    node.status.silence = Silence::Unexplained;
     if node.status.state.is_down_or_left() {
         return node;
     }

@@ -166,6 +166,14 @@ fn service_labels(spec: &ServiceSpec, cluster: ClusterVersion) -> Checked {
     let values = spec.labels.parsed();
     duration(values.drain.unwrap_or_default(), &format!("label {}", label::DRAIN))?;
     duration(values.request_timeout.unwrap_or_default(), &format!("label {}", label::TIMEOUT))?;
+    let starts_first =
+        [spec.update, spec.rollback].iter().any(|it| it.order == crate::spec::UpdateOrder::StartFirst)
+            && !values.if_stateless.contains(&label::UpdateSetting::Order);
+    require(
+        !(values.at_most_once && starts_first),
+        &format!("label {}", label::AT_MOST_ONCE),
+        "requires the order stop-first for updates and rollbacks",
+    )?;
     require(
         !values.automatic_canary || values.canary_percent.is_some(),
         &format!("label {}", label::UPDATE_CANARY_AUTO),

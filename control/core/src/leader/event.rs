@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::assignment::{AssignmentDigest, AssignmentUpdate};
+use crate::assignment::{AssignmentDigest, AssignmentUpdate, HeldTask};
 use crate::id::{NodeId, SessionId, TaskId};
 use crate::object::{NodeDescription, TaskStatus};
 use crate::refusal::Refusal;
@@ -27,6 +27,9 @@ pub enum Event {
     },
     /// The time requested in [`Actions::wake_at`] has been reached.
     Wake,
+    /// A node's agent listed its tasks. The caller sends this event just before [`Event::SessionOpened`], unless the agent
+    /// has neither tasks nor assignments.
+    TasksHeld { node: NodeId, tasks: Vec<HeldTask> },
     /// A node's agent opened a session.
     ///
     /// The leader closes the node's previous session and sends the agent its assignments, either in full or as an
@@ -105,6 +108,9 @@ pub enum SessionEnd {
     /// The node is not in the store.
     #[error("this node was removed from the cluster; run `meshctl swarm leave` on it, then join again")]
     Removed,
+    /// The session has had no assignments, and the next one will.
+    #[error("the restored cluster has adopted this node's tasks; reconnecting")]
+    Adopted,
     /// The node left the cluster.
     #[error("this node left the cluster")]
     Left,

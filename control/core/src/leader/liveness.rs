@@ -10,10 +10,13 @@
 //!    which the node's tasks are replaced.
 //! 2. `Orchestrator::node_changed` (`orchestrate.rs`) queues the slots of the node's tasks, and
 //!    `slot_reconciler::reconcile` sets a timer for `replace_at`.
-//! 3. At that time `task_facts::is_lost` becomes true. The reconciler retires each task, and `restart::restart` creates
-//!    its replacement. Tasks with local volumes wait for their node instead, and global tasks are only retired.
+//! 3. At that time `task_facts::is_unknown` becomes true, and `restart::restart` creates each task's replacement. Tasks
+//!    with local volumes and global tasks wait for their node instead.
 //! 4. The allocator gives the replacement its addresses, the scheduler (`scheduler.rs`) picks a node, and the
 //!    dispatcher (`dispatch.rs`) sends the task to that node's agent.
+//! 5. Once the replacement is ready, `slot_tasks.rs` retires the old task.
+
+mod explanation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +27,7 @@ use super::registration::Registration;
 use crate::command::RESTORE_GRACE;
 use crate::draft::Draft;
 use crate::id::{NodeId, SessionId};
-use crate::object::{Node, NodeState};
+use crate::object::{Node, NodeState, Silence};
 use crate::spec::{Availability, HEARTBEATS_MISSED};
 use crate::store::{Change, Delta, Store};
 use crate::time::Timestamp;
@@ -33,7 +36,7 @@ use crate::time::Timestamp;
 pub(super) const TAKEOVER_GRACE: Duration = Duration::from_secs(5);
 /// Time that a node may stay silent after announcing a restart.
 pub(super) const RESTART_GRACE: Duration = Duration::from_secs(30);
-/// Time that nodes get to boot after a power cut before their tasks are replaced.
+/// Time that nodes get to return after a power cut or a [widespread](Silence::Widespread) silence.
 const BOOT_GRACE: Duration = Duration::from_mins(2);
 
 /// Rate limit for writes of a node's description and status to the store: `(burst size, refill interval)`. A write that
@@ -53,6 +56,10 @@ pub(super) struct Liveness {
     silent: BTreeMap<NodeId, Deadline>,
     /// Reports from other nodes that they can still reach a node whose heartbeat deadline has expired.
     reachability: ReachabilityReports,
+    /// The workers that fell silent together, as long as none of them has returned.
+    lost_together: BTreeSet<NodeId>,
+    /// The time by which a new leader has heard which silent nodes are reachable, or `None` once it has passed.
+    informed_at: Option<Timestamp>,
     /// Nodes that have announced a restart of their daemon. Such a node may miss heartbeats for `RESTART_GRACE`. This
     /// grace period is not shortened if the node sends another heartbeat before it restarts.
     restarting: BTreeSet<NodeId>,
@@ -76,7 +83,8 @@ pub(super) struct Liveness {
 /// The heartbeat deadline of a node.
 #[derive(Debug, Clone, Copy)]
 struct Deadline {
-    /// The time at which the node is marked down unless it sends a heartbeat.
+    /// The time at which the node is marked down unless it sends a heartbeat. For a node that is already down, it is the
+    /// earliest time at which its tasks are replaced.
     down_at: Timestamp,
     /// The time from which the heartbeat timeout is measured. This is normally the time of the node's last heartbeat.
     /// It is moved forward after the leader changes or stalls, because heartbeats could not be received in the
@@ -98,6 +106,8 @@ struct Session {
     registration: Registration,
     /// The reason why the node cannot accept new tasks, or an empty string if it can.
     unschedulable_reason: String,
+    /// Whether the agent has sent the statuses of its tasks, or a message that follows them.
+    has_reported: bool,
 }
 
 impl Session {
@@ -120,6 +130,8 @@ impl Liveness {
             by_time: BTreeSet::new(),
             silent: BTreeMap::new(),
             reachability: ReachabilityReports::default(),
+            lost_together: BTreeSet::new(),
+            informed_at: None,
             restarting: BTreeSet::new(),
             booting: BTreeSet::new(),
             changed: BTreeSet::new(),
@@ -141,6 +153,10 @@ impl Liveness {
             // to `RESTORE_GRACE`.
             let is_unknown = node.status.state == NodeState::Unknown;
             let latest = if is_unknown { latest.max(now + RESTORE_GRACE) } else { latest };
+            let is_widespread = node.status.silence == Silence::Widespread;
+            let latest = if is_widespread { latest.max(now + BOOT_GRACE) } else { latest };
+            liveness.lost_together.extend(is_widespread.then_some(node.id));
+            liveness.informed_at = liveness.informed_at.or(node.status.is_stale().then_some(until));
             let at = pending.map(|at| (at - skew).min(latest));
             if !node.status.state.is_down_or_left() {
                 liveness.set_deadline(node.id, at.map_or(until, |at| at.max(until)), now);
@@ -148,6 +164,10 @@ impl Liveness {
                 let deadline = Deadline { down_at: until, last_seen: at - liveness.replace_after };
                 liveness.silent.insert(node.id, deadline);
                 liveness.changed.insert(node.id);
+            } else if node.status.state == NodeState::Down {
+                liveness
+                    .silent
+                    .insert(node.id, Deadline { down_at: Timestamp::ZERO, last_seen: Timestamp::ZERO });
             }
         }
         liveness
@@ -181,6 +201,9 @@ impl Liveness {
         self.by_time.insert((down_at, node));
         self.silent.remove(&node);
         self.reachability.forget(node);
+        if self.lost_together.contains(&node) {
+            self.end_widespread_silence(last_seen);
+        }
     }
 
     /// Extends the nodes' heartbeat deadlines if the leader was stalled and so could not receive heartbeats.
@@ -201,8 +224,10 @@ impl Liveness {
             if deadline.replace_at(self.reachability.replace_delay(*node, self.replace_after))
                 > self.last_planned_at
             {
-                *deadline =
-                    Deadline { down_at: until, last_seen: deadline.last_seen + now.since(requested_wake) };
+                *deadline = Deadline {
+                    down_at: until.max(deadline.down_at),
+                    last_seen: deadline.last_seen + now.since(requested_wake),
+                };
                 self.changed.insert(*node);
             }
         }
@@ -227,7 +252,9 @@ impl Liveness {
         let before = self.sessions.get(&node).filter(|session| session.id == id);
         let unschedulable_reason =
             before.map(|session| session.unschedulable_reason.clone()).unwrap_or_default();
-        let old = self.sessions.insert(node, Session { id, registration, unschedulable_reason });
+        let has_reported = before.is_some_and(|session| session.has_reported);
+        let old =
+            self.sessions.insert(node, Session { id, registration, unschedulable_reason, has_reported });
         if !self.is_isolated(store, node) {
             self.set_deadline(node, now + self.grace(), now);
         }
@@ -287,10 +314,23 @@ impl Liveness {
         true
     }
 
+    /// Records that the stored statuses of the node's tasks are about to be current again.
+    pub(super) fn record_report(&mut self, node: NodeId) {
+        if let Some(session) = self.sessions.get_mut(&node) {
+            session.has_reported = true;
+        }
+    }
+
+    /// Returns the node's current session.
+    pub(super) fn session(&self, node: NodeId) -> Option<SessionId> {
+        self.sessions.get(&node).map(|session| session.id)
+    }
+
     /// Marks the node as unschedulable for `reason`. An empty reason makes it schedulable again.
     pub(super) fn set_unschedulable(&mut self, node: NodeId, reason: String) {
         if let Some(session) = self.sessions.get_mut(&node) {
             session.unschedulable_reason = reason;
+            session.has_reported = true;
             self.changed.insert(node);
         }
     }
@@ -369,6 +409,7 @@ impl Liveness {
         self.silent.remove(&node);
         self.reachability.forget(node);
         self.changed.extend(self.reachability.withdraw(node));
+        self.lost_together.remove(&node);
         self.restarting.remove(&node);
         self.changed.remove(&node);
         self.postponed.remove(&node);
@@ -380,13 +421,20 @@ impl Liveness {
     /// in its next batch of store writes.
     ///
     /// Also queues the node updates that the rate limiter postponed earlier and now allows.
-    pub(super) fn expire(&mut self, now: Timestamp) {
+    pub(super) fn expire(&mut self, store: &Store, now: Timestamp) {
+        let known = self.silent.len();
         while let Some((at, node)) = self.by_time.first().copied().filter(|(at, _)| *at < now) {
             self.by_time.remove(&(at, node));
             let deadline = self.deadlines.remove(&node);
             self.silent.extend(deadline.map(|deadline| (node, deadline)));
             self.changed.extend(self.reachability.withdraw(node));
             self.changed.insert(node);
+        }
+        if self.silent.len() > known {
+            self.detect_widespread_silence(store, now);
+        }
+        if self.informed_at.take_if(|at| *at <= now).is_some() {
+            self.changed.extend(self.silent.keys());
         }
         let writes = &self.writes;
         self.changed.extend(self.postponed.extract_if(.., |node| writes.next(*node) <= now));
@@ -396,7 +444,7 @@ impl Liveness {
     pub(super) fn wake_at(&self) -> Option<Timestamp> {
         let silence = self.by_time.first().map(|(at, _)| *at + Duration::from_nanos(1));
         let write = self.postponed.iter().map(|node| self.writes.next(*node)).min();
-        silence.into_iter().chain(write).min()
+        silence.into_iter().chain(write).chain(self.informed_at).min()
     }
 
     /// Marks `node` as changed, so that `plan` adds its state to the next batch of store writes. Used when the node's
@@ -418,7 +466,8 @@ impl Liveness {
                 continue;
             }
             let Some(known) = draft.store().node(id) else { continue };
-            let node = self.observed_node(draft.store(), Node::clone(known), last_planned_at);
+            let mut node = self.observed_node(draft.store(), Node::clone(known), last_planned_at);
+            node.status.silence = self.explain_silence(&node);
             // Postpone the write if this node has exceeded its rate limit for store writes. A write that marks the node
             // as down is never postponed.
             let waits = self.writes.next(id) > draft.now() && !node.status.state.is_down_or_left();
@@ -442,6 +491,8 @@ impl Liveness {
         let restarts = self.deadlines.get(&node.id).filter(|_| self.restarting.contains(&node.id));
         let restarted_by = restarts.map(|deadline| deadline.down_at);
         match self.sessions.get(&node.id) {
+            // The orchestrator would otherwise trust the statuses from before the outage, and give up replacements.
+            Some(session) if is_alive && !session.has_reported && has_unconfirmed_tasks(store, &node) => {}
             Some(session) if is_alive => {
                 let unschedulable_reason =
                     Some(session.unschedulable_reason.clone()).filter(|reason| !reason.is_empty());
@@ -466,14 +517,25 @@ impl Liveness {
             }
             // The node is down, but its tasks have not been replaced yet. Update the deadline for replacing them. The
             // deadline can move if the `replace_after` setting changes, if the cluster was without a leader, or if
-            // other nodes can still reach this node.
-            _ if !is_alive && node.status.replace_at.is_some_and(|at| at > last_planned_at) => {
+            // other nodes can still reach this node. A widespread silence can also renew a deadline that has passed.
+            _ if !is_alive
+                && node
+                    .status
+                    .replace_at
+                    .is_some_and(|at| deadline.map_or(at, |it| at.max(it.down_at)) > last_planned_at) =>
+            {
                 node.status.replace_at = replace_at;
             }
             _ => {}
         }
         node
     }
+}
+
+fn has_unconfirmed_tasks(store: &Store, node: &Node) -> bool {
+    node.status.state == NodeState::Down
+        && !node.status.awaits_adoption
+        && store.node_tasks(node.id).any(|task| task.may_be_running())
 }
 
 fn has_left(node: &Node) -> bool {

@@ -1,5 +1,5 @@
 //! Marks tasks as orphaned when their node has left, has been removed or has been down for 24 hours. This releases the
-//! tasks' IP addresses. Tasks that must wait for a down node, for example because of a local volume, are exempt.
+//! tasks' IP addresses. Tasks that the managers still wait for are exempt, such as those that have no replacement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -77,22 +77,20 @@ impl Orphans {
     /// Marks tasks as orphaned if their node has left, has been removed or has been down for too long. Adds the writes
     /// to the transaction `draft`, and stops when the transaction is full.
     ///
-    /// Skips a task that should still run if its local volume or standalone container is on a node that is down. Such a
-    /// task waits for the node to return.
+    /// Skips the tasks that are [awaited](is_awaited).
     pub(super) fn plan(&mut self, draft: &mut Draft<'_>) {
         let due: Vec<_> =
             self.due.iter().filter(|(_, at)| **at <= draft.now()).map(|(node, _)| *node).collect();
         for node in due {
             let orphans_in = |store: &Store| -> Vec<_> {
-                let is_orphan =
-                    |task: &&Arc<Task>| !task.status.state.is_final() && !store.waits_for_node_recovery(task);
+                let is_orphan = |task: &&Arc<Task>| !task.status.state.is_final() && !is_awaited(store, task);
                 store.node_tasks(node).filter(is_orphan).cloned().collect()
             };
             // Stop checking this node if it has no tasks left to mark as orphaned. Use the committed store for this
             // decision, because the transaction `draft` may fail to commit.
             if orphans_in(draft.base()).is_empty() {
                 self.due.remove(&node);
-                if draft.base().node_tasks(node).any(|task| draft.base().waits_for_node_recovery(task)) {
+                if draft.base().node_tasks(node).any(|task| is_awaited(draft.base(), task)) {
                     self.waited_for.insert(node);
                 }
             }
@@ -105,4 +103,12 @@ impl Orphans {
             }
         }
     }
+}
+
+/// Returns whether the task's node is only down, and the task either should run or must be known to have ended.
+fn is_awaited(store: &Store, task: &Task) -> bool {
+    let at_most_once = store.service(task.service).is_some_and(|it| it.spec.labels.parsed().at_most_once);
+    !task.status.state.is_final()
+        && (task.should_run() || at_most_once)
+        && task.node.and_then(|node| store.member(node)).is_some()
 }

@@ -49,7 +49,11 @@ impl ReachabilityReports {
     /// Returns the time without a heartbeat after which the tasks of `node` are replaced. This is `usual`, or three
     /// times `usual` if a peer can still reach the node.
     pub(super) fn replace_delay(&self, node: NodeId, usual: Duration) -> Duration {
-        let is_reached = self.0.get(&node).is_some_and(|reports| reports.values().any(|reaches| *reaches));
-        if is_reached { usual.saturating_mul(REACHABLE_DELAY_FACTOR) } else { usual }
+        if self.is_reached(node) { usual.saturating_mul(REACHABLE_DELAY_FACTOR) } else { usual }
+    }
+
+    /// Returns whether a peer can still reach `node`.
+    pub(super) fn is_reached(&self, node: NodeId) -> bool {
+        self.0.get(&node).is_some_and(|reports| reports.values().any(|reaches| *reaches))
     }
 }

@@ -189,7 +189,11 @@ fn write(draft: &mut Draft<'_>, id: TaskId, status: &TaskStatus) {
     if let Some(task) = draft.store().task(id).filter(|task| supersedes(status, &task.status)) {
         let runs = Some(draft.now()).filter(|_| status.state == TaskState::Running);
         let running_at = task.running_at.or(runs);
-        let task = Task { status: status.clone(), running_at, ..Task::clone(task) };
+        let unrecorded_restarts = status.restarts().saturating_sub(task.status.restarts());
+        let mut task = Task { status: status.clone(), running_at, ..Task::clone(task) };
+        if unrecorded_restarts > 0 {
+            task.restarts = task.restarts_after(unrecorded_restarts, draft.now());
+        }
         if let Some(service) = draft.store().with_directory_pin(&task) {
             draft.put_service(service);
         }
@@ -221,7 +225,7 @@ fn is_reported_by_agents(state: TaskState) -> bool {
 
 /// Sanitises and truncates the messages in a task status, and clears an invalid container ID. This limits the size of
 /// the status, which is written to the Raft log whenever the task changes.
-fn sanitize(status: &mut TaskStatus) {
+pub(super) fn sanitize(status: &mut TaskStatus) {
     sanitize_text(&mut status.message, MESSAGE_MAX);
     sanitize_text(&mut status.err, MESSAGE_MAX);
     if let Some(container) = &mut status.container {

@@ -1,6 +1,6 @@
 //! Keeps the record of each volume in line with the copies that the nodes report.
 //!
-//! The tracker creates records, places new volumes, and follows a current copy that appears on another node, as it does
+//! The tracker creates records, orders new volumes, and follows a current copy that appears on another node, as it does
 //! after a node has joined again or the cluster was restored. It never chooses between copies, and it creates a volume
 //! only if none has existed or a user has removed the last copy. `store/volume_status.rs` makes the tasks wait
 //! otherwise.
@@ -109,7 +109,7 @@ impl VolumeTracker {
     }
 
     /// Takes one step for each queued volume. A step that changes the store queues its volume again.
-    pub(super) fn plan(&mut self, draft: &mut Draft<'_>, scheduler: &Scheduler) {
+    pub(super) fn plan(&mut self, draft: &mut Draft<'_>, scheduler: &mut Scheduler) {
         while self.wake_at().is_some_and(|at| at <= draft.now()) {
             self.due.extend(self.timers.pop_first().map(|(_, name)| name));
         }
@@ -155,7 +155,7 @@ impl VolumeTracker {
         true
     }
 
-    fn reconcile(&mut self, draft: &mut Draft<'_>, scheduler: &Scheduler, volume: &Volume) {
+    fn reconcile(&mut self, draft: &mut Draft<'_>, scheduler: &mut Scheduler, volume: &Volume) {
         let (store, name) = (draft.store().clone(), &volume.name);
         let copies = store.volume_copies(name);
         let home = store.volume_location(name).and_then(|set| store.node(set.node));
@@ -197,9 +197,8 @@ impl VolumeTracker {
         }
     }
 
-    /// Chooses the node on which a volume without data is created, once a task needs the volume. Keeps the chosen node
-    /// as long as it is suitable.
-    fn place(&mut self, draft: &mut Draft<'_>, scheduler: &Scheduler, volume: &Volume) {
+    /// Creates a volume without data on the node that the scheduler chooses for its tasks, once a task needs it.
+    fn place(&mut self, draft: &mut Draft<'_>, scheduler: &mut Scheduler, volume: &Volume) {
         let (store, name) = (draft.store(), &volume.name);
         let group = store.volume_group([name]);
         if group.tasks.is_empty() && !group.services.values().any(|service| service.spec.mode.is_global()) {
@@ -212,32 +211,16 @@ impl VolumeTracker {
             self.timers.insert((at, name.clone()));
             return;
         }
-        let others =
-            group.names.iter().filter(|other| *other != name).filter_map(|it| store.cluster_volume(it));
-        let (created, existing): (Vec<_>, Vec<_>) = others
-            .filter(|other| other.stamp.is_some())
-            .partition(|other| other.pending == Some(StampAction::Create));
-        let node_of = |other: &&Arc<Volume>| {
-            store.volume_location(&other.name).filter(|set| set.transfer.is_none()).map(|set| set.node)
-        };
-        let mut nodes = match existing.first() {
-            Some(other) => Vec::from_iter(node_of(other)),
-            None => scheduler.rank_for_volumes(draft, &group, None),
-        };
         let home = store.volume_location(name).map(|set| set.node);
-        if home.is_some_and(|home| nodes.contains(&home)) {
+        let Some(node) = scheduler.place_new_volume(draft, name, &group).filter(|node| Some(*node) != home)
+        else {
             return;
-        }
-        let copies = store.volume_copies(name);
-        nodes.retain(|node| {
-            copies.iter().all(|(holder, copy)| holder.id != *node || copy.state == CopyState::Removed)
-        });
-        nodes.sort_by_key(|node| !created.iter().any(|other| node_of(other) == Some(*node)));
-        let Some(node) = nodes.first().copied() else { return };
+        };
         let stamp =
             volume.stamp.unwrap_or_else(|| Stamp { id: VolumeId::new(draft.entropy()), generation: 0 });
         let (stamp, pending) = (Some(stamp.next()), Some(StampAction::Create));
         locate(draft, Volume { stamp, pending, error: None, ..volume.clone() }, Some(node));
+        scheduler.reserve_for_volumes(draft.store(), [name]);
     }
 }
 

@@ -150,7 +150,7 @@ impl VolumePlanner {
 
     /// Records the volumes of newly started tasks, and starts or advances volume moves. Call this before
     /// `Orchestrator::plan`.
-    pub(super) fn plan(&mut self, draft: &mut Draft<'_>, scheduler: &Scheduler) {
+    pub(super) fn plan(&mut self, draft: &mut Draft<'_>, scheduler: &mut Scheduler) {
         while let Some((_, id)) = self.timers.first().copied().filter(|(at, _)| *at <= draft.now()) {
             self.timers.pop_first();
             self.due.insert(id);
@@ -177,7 +177,9 @@ impl VolumePlanner {
                         None => self.start(draft, scheduler, &set),
                     };
                     if let Some(next) = next {
+                        let names = next.names.clone();
                         draft.put_volume_set(next);
+                        scheduler.reserve_for_volumes(draft.store(), &names);
                     }
                 }
                 None => drop(self.failures.remove(&id)),
@@ -354,8 +356,12 @@ fn choose_target(
     let mut suitable = scheduler.rank_for_volumes(draft, group, None);
     suitable.retain(|node| *node != set.node);
     let reason = match suitable.first() {
-        Some(_) => "every suitable node has a different volume with the same name",
-        None => "no other node can run the task",
+        Some(_) => {
+            "every suitable node has a different volume with the same name; remove one of those volumes"
+        }
+        None => {
+            "no other node can run the task; add or activate a node that can, or change the service's placement"
+        }
     };
     suitable.retain(|node| !store.has_name_conflict(set, *node));
     if suitable.is_empty() {

@@ -168,12 +168,44 @@ pub struct NodeStatus {
     /// The source address of the node's latest session, if NAT has translated it.
     #[n(7)]
     pub nat_addr: Option<IpAddr>,
+    /// The leader's explanation for the silence of a node that is down.
+    #[cbor(n(8), skip_if = "mesh_encoding::is_default")]
+    pub silence: Silence,
+    /// Whether the node's tasks in the store come from a cluster backup, and have not been compared with those that the
+    /// node runs. See `leader/adoption.rs`.
+    #[cbor(n(9), skip_if = "mesh_encoding::is_default")]
+    pub awaits_adoption: bool,
+}
+
+/// The evidence that the tasks of a node are still running although the node is down.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Silence {
+    /// There is no such evidence, or the node is not down.
+    #[default]
+    #[n(0)]
+    Unexplained,
+    /// The node's dataplane responds to the probes of other nodes.
+    #[n(1)]
+    DaemonOnly,
+    /// Most workers fell silent together, so the fault may be the leader's own.
+    #[n(2)]
+    Widespread,
 }
 
 impl NodeStatus {
     /// Returns the IPv4 address that identifies the node in the dataplane.
     pub fn number(&self) -> IpAddr {
         self.assigned_number.map_or(self.data_path_addr, IpAddr::V4)
+    }
+
+    /// Returns whether the node receives no assignments, although its tasks probably still serve with the old ones.
+    pub fn is_stale(&self) -> bool {
+        match self.state {
+            NodeState::Down => self.silence != Silence::Unexplained,
+            NodeState::Unknown | NodeState::Ready => self.replace_at.is_some(),
+            NodeState::Disconnected => false,
+        }
     }
 
     /// Returns whether the node's tasks must be replaced. This is the case if the node has left the cluster, or if it

@@ -105,6 +105,16 @@ impl TaskStatus {
         !self.err.is_empty() && self.cause != Some(TaskCause::Downloading) && !awaits_port
     }
 
+    /// Returns whether the task completed, failed or was rejected, as opposed to being shut down.
+    pub fn has_ended_by_itself(&self) -> bool {
+        matches!(self.state, TaskState::Complete | TaskState::Failed | TaskState::Rejected)
+    }
+
+    /// Returns [`ContainerStatus::restarts`], or 0 if the task has no container.
+    pub fn restarts(&self) -> u32 {
+        self.container.as_ref().map_or(0, |container| container.restarts)
+    }
+
     pub fn startup(&self) -> Startup {
         self.container.as_ref().map_or(Startup::Done, |container| container.startup)
     }
@@ -132,6 +142,9 @@ pub struct ContainerStatus {
     pub listening: BTreeSet<u16>,
     #[cbor(n(6), skip_if = "mesh_encoding::is_default")]
     pub startup: Startup,
+    /// Number of times that the node has restarted the task while it had no manager.
+    #[cbor(n(7), skip_if = "mesh_encoding::is_default")]
+    pub restarts: u32,
 }
 
 /// The health of a task according to its health checks.

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use super::outdated::is_outdated;
 use super::slot::Slot;
-use super::task_facts::{is_completion, is_from_current_run, serving_rank};
+use super::task_facts::{down_node, is_completion, is_from_current_run};
 use super::update_status::{is_rollback, state};
 use crate::id::ServiceId;
 use crate::label::{Condition, Dependency};
@@ -71,7 +71,8 @@ fn is_ready(store: &Store, dependent: &Service, dependency: &Dependency) -> bool
         (_, ServiceMode::Replicated { replicas: 0 }) => true,
         (Condition::Started, _) => tasks.any(has_started),
         (Condition::Healthy, _) => {
-            tasks.any(|task| (task.should_run() && serving_rank(task) == 2) || is_completion(service, task))
+            let is_healthy = |task: &Task| task.accepts_connections() && down_node(store, task).is_none();
+            tasks.any(|task| is_healthy(task) || is_completion(service, task))
         }
         (Condition::Completed, ServiceMode::ReplicatedJob { total_completions, .. }) => {
             tasks.filter(|task| is_completion(service, task)).count() >= total_completions as usize
@@ -79,7 +80,9 @@ fn is_ready(store: &Store, dependent: &Service, dependency: &Dependency) -> bool
         (Condition::Completed, ServiceMode::GlobalJob) => {
             let done: BTreeSet<_> = tasks.filter(|task| is_completion(service, task)).map(Slot::of).collect();
             let mut slots = store.nodes().map(|node| Slot::on_node(service.id, node.id));
-            !done.is_empty() && slots.all(|slot| done.contains(&slot) || !slot.may_get_task(store, service))
+            !done.is_empty()
+                && !current_tasks(store, service).any(Task::may_be_running)
+                && slots.all(|slot| done.contains(&slot) || !slot.may_get_task(store, service))
         }
         (Condition::Completed, _) => tasks.any(|task| task.status.state == TaskState::Complete),
     }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use super::outdated::awaits_return;
 use super::slot::Slot;
 use super::slot_operations::{clean_up, empty, fill, retire};
 use super::slot_reconciler::reconcile;
@@ -43,8 +44,11 @@ pub(super) fn plan_slot(
     if slot.is_gone(draft.store()) {
         empty(draft, slot);
     } else if !slot.may_keep_task(draft, service) {
-        let live = tasks.iter().filter(|task| task.should_run());
-        live.for_each(|task| retire(draft, task, TaskState::Shutdown));
+        for task in tasks.iter().filter(|task| task.should_run()) {
+            if !awaits_return(draft.store(), service, task) {
+                retire(draft, task, TaskState::Shutdown);
+            }
+        }
         clean_up(draft, slot);
     } else if tasks.iter().all(|task| task.desired_state == TaskState::Remove) {
         if slot.may_get_task(draft.store(), service) && may_start {

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::outdated::awaits_return;
 use super::slot::Slot;
 use super::slot_operations::{clean_up, empty, fill, remove, retire};
 use super::slot_reconciler::{each_slot, reconcile};
@@ -58,7 +59,10 @@ pub(super) fn plan_on_node(
     may_start: bool,
 ) {
     let may_get_task = slot.may_get_task(draft.store(), service);
-    let must_finish = |task: &Arc<Task>| task.runs_at_most_once() && task.status.state == TaskState::Running;
+    let must_finish = |task: &Arc<Task>| {
+        (task.runs_at_most_once() && task.status.state == TaskState::Running)
+            || awaits_return(draft.store(), service, task)
+    };
     if slot.is_gone(draft.store()) {
         empty(draft, slot);
     } else if !slot.may_keep_task(draft, service) && !slot.tasks(draft.store()).iter().any(must_finish) {

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::slot::Slot;
-use super::task_facts::is_active_on_live_node;
+use super::task_facts::{down_node, is_active_on_live_node};
 use crate::object::{AllocatedPort, Service, Task, TaskState};
-use crate::store::Store;
+use crate::spec::ServiceMode;
+use crate::store::{Store, may_stay};
 
 impl Store {
     /// Returns whether the task's service publishes ports but the task is not attached to the ingress network. Returns
@@ -41,6 +42,22 @@ impl Store {
         self.service(task.service).is_none_or(|service| is_outdated(self, service, task))
     }
 
+    /// Returns whether `task` belongs to a global service and only waits for its node to return. The service does not
+    /// count that node among those that need a task.
+    pub fn is_absent_global_task(&self, task: &Task) -> bool {
+        let service = self.service(task.service).filter(|it| it.spec.mode == ServiceMode::Global);
+        service.is_some_and(|service| awaits_return(self, service, task) && !self.has_cluster_volumes(task))
+    }
+
+    /// Explains why a task that has to be replaced keeps running for the sake of a stale node, if it does.
+    pub fn describe_stale_wait(&self, task: &Task) -> Option<String> {
+        self.describe_stale_backend(task)
+            .filter(|_| {
+                self.is_outdated(task) || self.must_leave_node(task) || down_node(self, task).is_some()
+            })
+            .filter(|_| task.job_iteration.is_none() && !self.waits_for_node_recovery(task))
+    }
+
     /// Returns whether the task is outdated but cannot be updated yet. This happens when the replacement must run on
     /// the same node, and that node is unavailable or no longer satisfies the constraints.
     pub fn is_held_back(&self, task: &Task) -> bool {
@@ -55,6 +72,15 @@ impl Store {
 pub(super) fn is_outdated(store: &Store, service: &Service, task: &Task) -> bool {
     task.spec_version != service.spec_version
         && (has_other_spec(store, service, task) || service.endpoint.host_ports() != sorted(&task.host_ports))
+}
+
+/// Returns whether the task of a global service or job stays assigned to its node, which is down. The task may still be
+/// running, and no other node can replace it. An update does not wait for that node.
+pub(super) fn awaits_return(store: &Store, service: &Service, task: &Task) -> bool {
+    let delays_update = is_outdated(store, service, task) || (task.monitored && task.running_at.is_none());
+    task.may_be_running()
+        && down_node(store, task).is_some_and(|node| may_stay(node, &service.spec.task))
+        && (service.spec.mode.is_job() || !delays_update)
 }
 
 /// Returns whether the task's spec differs from the service's. A difference in placement is ignored if the task's node

@@ -139,6 +139,8 @@ fn movable(store: &Store, service: &Service, rebalance: &Rebalance, node: NodeId
     let good = here.filter(|task| {
         let is_held = is_outdated(store, service, task)
             || service.spec.is_pinned_by_volumes(&task.spec)
+            || service.spec.labels.parsed().at_most_once
+            || store.stale_backend(task).is_some()
             || store.directory_pin(task).is_some();
         task.status.state == TaskState::Running && !is_held
     });

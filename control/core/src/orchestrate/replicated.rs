@@ -1,5 +1,5 @@
 //! Orchestrates replicated services. Scaling up fills the lowest free slot numbers. Scaling down removes tasks from the
-//! nodes with the most replicas first.
+//! nodes with the most replicas first. If the replicas have data, it removes the highest slot numbers instead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,10 +8,12 @@ use super::dependencies;
 use super::slot::Slot;
 use super::slot_operations::{empty, fill};
 use super::slot_reconciler::{each_slot, reconcile};
+use super::task_facts::down_node;
 use super::work_queue::WorkQueue;
 use crate::draft::Draft;
 use crate::id::NodeId;
 use crate::object::{Service, Task, TaskState};
+use crate::store::Store;
 
 /// Reconciles every replica slot of a replicated service and scales the service to `replicas`. Collects the resulting
 /// store changes in `draft`. Stops early and returns `false` if `draft` reaches its size limit.
@@ -61,11 +63,27 @@ fn scale_down(
     slots: BTreeMap<u32, Arc<Task>>,
     wanted: usize,
 ) -> bool {
+    let store = draft.store();
+    let has_data = store.service_tasks(service.id).any(|task| {
+        !task.volumes.is_empty() || task.bequest().is_some() || store.directory_pin(task).is_some()
+    });
+    let ranked = if has_data { slots.into_keys().collect() } else { rank(store, service, slots) };
+    for slot in ranked.into_iter().skip(wanted) {
+        empty(draft, Slot::numbered(service.id, slot));
+        if draft.is_full() {
+            return false;
+        }
+    }
+    true
+}
+
+/// Sorts the slots of a service without data, so that those to keep come first.
+fn rank(store: &Store, service: &Service, slots: BTreeMap<u32, Arc<Task>>) -> Vec<u32> {
     let mut slots: Vec<_> = slots.into_iter().collect();
     // Sort the replicas so that those to keep come first: running tasks before others, then lower slot numbers.
     slots.sort_by_key(|(slot, task)| (task.status.state != TaskState::Running || !task.should_run(), *slot));
     let is_placed = |task: &Task| {
-        let waits = task.status.state < TaskState::Assigned || draft.store().waits_for_node_recovery(task);
+        let waits = task.status.state < TaskState::Assigned || down_node(store, task).is_some();
         task.should_run() && !waits
     };
     // Keep one replica of the old version during a canary analysis. Otherwise scaling down could complete the update
@@ -91,15 +109,9 @@ fn scale_down(
     // Rank the replicas again within their zones, so that no zone loses its last replica while another has several.
     let mut in_zone = BTreeMap::new();
     for (nth, _, node) in ranked.iter_mut().filter(|(nth, ..)| *nth != u32::MAX) {
-        let zone = node.and_then(|node| draft.store().node(node)?.spread_zone(&service.spec.task));
+        let zone = node.and_then(|node| store.node(node)?.spread_zone(&service.spec.task));
         *nth = *in_zone.entry(zone).and_modify(|count| *count += 1).or_insert(1);
     }
     ranked.sort_by_key(|(nth, slot, _)| (baseline != Some(*slot), *nth));
-    for (_, slot, _) in ranked.split_off(wanted) {
-        empty(draft, Slot::numbered(service.id, slot));
-        if draft.is_full() {
-            return false;
-        }
-    }
-    true
+    ranked.into_iter().map(|(_, slot, _)| slot).collect()
 }

@@ -11,7 +11,7 @@ use super::restart_policy::{self, carried_restarts};
 use super::slot::Slot;
 use super::slot_operations::new_task;
 use super::successor_version::successor;
-use super::task_facts::{are_volumes_busy, ended_by_itself, is_active_on_live_node, is_being_vacated};
+use super::task_facts::{ended_by_itself, is_active_on_live_node, is_being_vacated, is_held_up};
 use super::work_queue::WorkQueue;
 use crate::draft::Draft;
 use crate::object::{Service, Task, TaskState};
@@ -68,7 +68,7 @@ pub(super) fn start_when_due(
         queue.wait_until(task.start_at, slot);
         return;
     }
-    if are_volumes_busy(draft.store(), task) || draft.store().task_obstacle(task).is_some() {
+    if is_held_up(draft.store(), task) || draft.store().task_obstacle(task).is_some() {
         queue.wait_until(draft.now().next_multiple_of(VOLUME_RETRY), slot);
     } else if start_first || !is_being_vacated(draft.store(), slot, task.node) {
         draft.put_task(Task { desired_state: TaskState::Running, ..Task::clone(task) });

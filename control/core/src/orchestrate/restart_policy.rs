@@ -10,16 +10,12 @@ use super::successor_version::keeps_version;
 use super::task_facts::{ended_at, ended_by_itself, never_ran};
 use crate::draft::Draft;
 use crate::id::ServiceId;
-use crate::object::{Health, NodeState, Service, Task, TaskState};
-use crate::spec::RestartCondition;
+use crate::object::{NodeState, Service, Task, TaskState};
 use crate::store::Store;
 use crate::time::Timestamp;
 
 /// Time for which a dependency's new task excuses the failures of the tasks that need it.
 const DEPENDENCY_START_TIME: Duration = Duration::from_mins(10);
-
-/// Maximum number of restart times stored in a task. A policy with a higher `max_attempts` is effectively unlimited.
-const RESTART_HISTORY_MAX: usize = 1000;
 
 /// Returns whether the restart policy of `last`, the slot's newest task, allows a replacement.
 pub(super) fn allows(draft: &Draft<'_>, service: &Service, slot: Slot, last: &Task) -> bool {
@@ -31,11 +27,7 @@ pub(super) fn allows_at(store: &Store, service: &Service, slot: Slot, last: &Tas
     if last.runs_at_most_once() {
         return !may_have_started(last);
     }
-    let condition = match service.restart_condition(&last.spec) {
-        RestartCondition::None => was_interrupted(last) && last.spec.container.label_values().until_exit,
-        RestartCondition::Any if !service.spec.mode.is_job() => true,
-        RestartCondition::OnFailure | RestartCondition::Any => last.status.state != TaskState::Complete,
-    };
+    let condition = last.meets_restart_condition(service.restart_condition(&last.spec), &last.status);
     // Ignore the restart policy and always replace a task that was stopped before it ever ran. Do the same for a task
     // of a job or global service if the task was shut down and did not end on its own.
     let always_replaced =
@@ -58,17 +50,7 @@ pub(super) fn carried_restarts(
     if last.spec.restart.max_attempts == 0 || last.spec_version != successor.spec_version {
         return Vec::new();
     }
-    let this = (ended_by_itself(last) && !lacks_dependency(store, last, now)).then_some(now);
-    let window = last.spec.restart.window;
-    let counts = |at: &Timestamp| window == Duration::ZERO || now.since(*at) < window;
-    let restarts: Vec<_> = last.restarts.iter().copied().filter(counts).chain(this).collect();
-    let surplus = restarts.len().saturating_sub(RESTART_HISTORY_MAX);
-    restarts.into_iter().skip(surplus).collect()
-}
-
-/// Returns whether the task was shut down, lost its node, or was stopped for being unhealthy.
-fn was_interrupted(task: &Task) -> bool {
-    !ended_by_itself(task) || task.status.container.as_ref().is_some_and(|it| it.health == Health::Unhealthy)
+    last.restarts_after((ended_by_itself(last) && !lacks_dependency(store, last, now)).into(), now)
 }
 
 /// Returns `false` only if the task's process is known not to have started.
@@ -105,12 +87,6 @@ fn lacks_dependency(store: &Store, task: &Task, now: Timestamp) -> bool {
 }
 
 fn has_attempts(store: &Store, service: &Service, last: &Task, ended: Timestamp) -> bool {
-    let policy = &last.spec.restart;
     let is_new_version = last.spec_version != service.spec_version && !keeps_version(store, service, last);
-    if policy.max_attempts == 0 || is_new_version {
-        return true;
-    }
-    let counts = |at: &&Timestamp| policy.window == Duration::ZERO || ended.since(**at) < policy.window;
-    let used = last.restarts.iter().filter(counts).count();
-    u64::try_from(used).unwrap_or(u64::MAX) < policy.max_attempts
+    is_new_version || last.has_restart_attempts(ended)
 }

@@ -25,7 +25,8 @@ pub fn revive_tasks(
         let Some(service) = store.service(last.service).filter(|it| it.schedule.is_none()) else { continue };
         let slot = Slot::of(last);
         if slot.tasks(store).last().is_none_or(|newest| newest.id == last.id) {
-            if last.desired_state == TaskState::Remove || !(last.should_run() || ended_by_itself(last)) {
+            let was_wanted = last.should_run() || ended_by_itself(last) || last.job_iteration.is_some();
+            if last.desired_state == TaskState::Remove || !was_wanted {
                 continue;
             }
             let fresh = new_task(&mut draft, service, slot);

@@ -11,7 +11,9 @@ use std::time::Duration;
 use super::restart_policy::carried_restarts;
 use super::slot::Slot;
 use super::succession;
-use super::task_facts::{bind_to_volumes, is_being_vacated, is_completion, is_lost, serving_rank};
+use super::task_facts::{
+    bind_to_volumes, is_being_vacated, is_completion, is_lost, is_unknown, serving_rank,
+};
 use super::update_status::{is_monitored_by_update, order};
 use crate::draft::{Draft, with_state};
 use crate::id::{ServiceId, TaskId};
@@ -30,8 +32,10 @@ const LAST_TASK_DRAIN: Duration = Duration::from_secs(1);
 /// assigned to a node only if the slot must run on a particular node.
 pub(super) fn new_task(draft: &mut Draft<'_>, service: &Service, slot: Slot) -> Task {
     let (spec, id) = (task_spec(draft.store(), service), TaskId::new(draft.entropy()));
-    let previous =
-        service.spec.labels.parsed().reuse_anonymous_volumes.then(|| slot.tasks(draft.store()).pop());
+    let previous = service.spec.labels.parsed().reuse_anonymous_volumes.then(|| {
+        let tasks = slot.tasks(draft.store()).into_iter();
+        tasks.max_by_key(|it| (it.desired_state != TaskState::Remove, it.may_be_running(), it.age()))
+    });
     let inherited = previous.flatten().and_then(|previous| previous.bequest());
     let task = Task { node: slot.node, inherited, ..Task::new(id, service, spec, slot.number, draft.now()) };
     bind_to_volumes(draft.store(), Task { succession: succession::of(draft, service, &task), ..task })
@@ -85,7 +89,7 @@ pub(super) fn fill(draft: &mut Draft<'_>, service: &Service, slot: Slot) {
 /// now and starts once the old tasks have ended.
 pub(super) fn replace(draft: &mut Draft<'_>, slot: Slot, order: UpdateOrder, mut task: Task) {
     let mut live = slot.tasks(draft.store());
-    live.retain(|task| task.should_run() && !is_lost(draft, task));
+    live.retain(|task| task.should_run() && !is_lost(draft, task) && !is_unknown(draft, task));
     let serving = live.iter().filter(|task| order == UpdateOrder::StartFirst && serving_rank(task) > 0);
     let stays = serving.max_by_key(|task| (serving_rank(task), task.age())).map(|task| task.id);
     for task in live.iter().filter(|task| Some(task.id) != stays) {

@@ -14,32 +14,20 @@ use super::restart::{VOLUME_RETRY, restart, start_when_due};
 use super::restart_policy;
 use super::slot::Slot;
 use super::slot_operations::{clean_up, new_task, replace, retire};
+use super::slot_tasks::{SlotTasks, has_to_move};
 use super::succession;
 use super::successor_version::{awaits_update, keeps_version, successor};
-use super::task_facts::{
-    bound_node, ended_by_itself, is_active_on_live_node, is_lost, is_moving, is_unschedulable, lost_at,
-    serving_rank,
-};
+use super::task_facts::{ended_by_itself, is_lost, is_unknown, is_unschedulable, lost_at, serving_rank};
 use super::update_status::{is_paused, order};
 use super::work_queue::WorkQueue;
 use crate::draft::Draft;
-use crate::object::{Service, StampAction, Task, TaskState, VolumeSet};
-use crate::scheduler::needs_place_of;
-use crate::spec::{Availability, ServiceMode, UpdateOrder};
+use crate::object::{RestartLabels, Service, Task, TaskState, VolumeSet};
+use crate::spec::{ServiceMode, UpdateOrder};
 use crate::store::Store;
 
-/// Interval between checks of a replica whose old task may stop only in a certain state of the service's other replicas.
-/// A change to those replicas does not trigger a check of this replica, so the reconciler polls.
-const REPLICA_RETRY: Duration = Duration::from_secs(1);
-
-/// The tasks to keep in one slot (a replica of a service). The slot's other tasks are shut down.
-#[derive(Debug, Default)]
-struct SlotTasks {
-    /// The running task, if any.
-    serving: Option<Arc<Task>>,
-    /// The task that is still starting. It will replace the running task (`serving`), if there is one.
-    successor: Option<Arc<Task>>,
-}
+/// Interval between checks of a replica whose old task may stop only in a certain state of other replicas or nodes.
+/// A change to those does not trigger a check of this replica, so the reconciler polls.
+pub(super) const REPLICA_RETRY: Duration = Duration::from_secs(1);
 
 /// Calls `visit` for each replica of `service` that has at least one task. Returns `false` if the loop stopped early
 /// because `draft`, the transaction being built, reached its size limit.
@@ -61,11 +49,19 @@ pub(super) fn each_slot(
 /// Keeps one task running in the slot (one replica of the service), as far as the restart policy allows.
 ///
 /// If a task's node is down, this function sets a timer for the node's `replace_at` deadline (see
-/// `leader/liveness.rs`). If the node is still down at the deadline, the task is marked for shutdown and replaced.
+/// `leader/liveness.rs`). If the node is still down at the deadline, the task gets a replacement.
 pub(super) fn reconcile(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &Service, slot: Slot) {
-    let tasks = slot.tasks(draft.store());
+    let restart_labels = RestartLabels::of(service);
+    let mut tasks = slot.tasks(draft.store());
+    for task in tasks.iter_mut().filter(|task| task.may_run() && task.restart_labels != restart_labels) {
+        Arc::make_mut(task).restart_labels = restart_labels;
+        draft.put_task(Task::clone(task));
+    }
     for at in tasks.iter().filter_map(|task| lost_at(draft.store(), task)).filter(|at| *at > draft.now()) {
         queue.wait_until(at, slot);
+    }
+    if tasks.iter().any(|task| draft.store().stale_backend(task).is_some()) {
+        queue.wait_until(draft.now().next_multiple_of(REPLICA_RETRY), slot);
     }
     let live = tasks.iter().filter(|task| task.should_run());
     if let Some(set) = live.filter_map(|task| draft.store().volumes_of(task)).find(|set| set.is_switching()) {
@@ -76,7 +72,7 @@ pub(super) fn reconcile(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &
         return clean_up(draft, slot);
     }
     let SlotTasks { serving, successor } = SlotTasks::select(draft, service, &tasks);
-    match (serving, successor, tasks.last()) {
+    match (serving, successor, tasks.iter().rfind(|task| task.desired_state != TaskState::Remove)) {
         (serving, Some(next), _) if !has_to_move(draft.store(), service, &next) => {
             start_when_due(queue, draft, slot, &next, serving.is_some());
             succession::refresh(draft, service, next.id);
@@ -92,9 +88,7 @@ pub(super) fn reconcile(queue: &mut WorkQueue, draft: &mut Draft<'_>, service: &
             reconcile_serving(queue, draft, service, slot, (&serving, last));
         }
         (None, None, Some(last)) if awaits_update(draft.store(), service, last) => {}
-        (None, None, Some(last)) if last.desired_state != TaskState::Remove => {
-            restart(queue, draft, service, slot, last);
-        }
+        (None, None, Some(last)) => restart(queue, draft, service, slot, last),
         _ => {}
     }
     clean_up(draft, slot);
@@ -111,8 +105,10 @@ fn follow_volumes(
     set: &VolumeSet,
 ) {
     let node = set.next_node();
-    let (lost, live): (Vec<_>, Vec<_>) =
-        tasks.iter().filter(|task| task.should_run()).partition(|task| is_lost(draft, task));
+    let (lost, live): (Vec<_>, Vec<_>) = tasks
+        .iter()
+        .filter(|task| task.should_run())
+        .partition(|task| is_lost(draft, task) || is_unknown(draft, task));
     let (there, elsewhere): (Vec<_>, Vec<_>) = live.into_iter().partition(|task| task.node == Some(node));
     let is_running_job = elsewhere.iter().any(|task| task.is_job_in_progress());
     // The replacement of a global service's task belongs to the other node's slot.
@@ -155,8 +151,7 @@ fn reconcile_serving(
     let tried = last.id != serving.id && ended_by_itself(last);
     if tried && (updates || (moves && last.spec_version == version)) {
         restart(queue, draft, service, slot, last);
-    } else if moves && order(service) == UpdateOrder::StopFirst && serves_for_others(store, service, serving)
-    {
+    } else if moves && must_keep_serving(store, service, serving) {
         queue.wait_until(draft.now().next_multiple_of(REPLICA_RETRY), slot);
     } else if moves && restart_policy::allows(draft, service, slot, serving) {
         let fresh = new_task(draft, service, slot);
@@ -165,6 +160,12 @@ fn reconcile_serving(
     } else if moves {
         retire(draft, serving, TaskState::Shutdown);
     }
+}
+
+/// Returns whether the move of `task` to another node has to wait for a stale node or for another replica.
+fn must_keep_serving(store: &Store, service: &Service, task: &Task) -> bool {
+    store.stale_backend(task).is_some()
+        || (order(service) == UpdateOrder::StopFirst && serves_for_others(store, service, task))
 }
 
 /// Returns whether `task` is the last running replica of its service, while another replica is starting. A replica that
@@ -180,83 +181,4 @@ fn serves_for_others(store: &Store, service: &Service, task: &Task) -> bool {
         && store.directory_pin(task).is_none()
         && others().all(|it| serving_rank(it) == 0)
         && others().any(is_starting)
-}
-
-impl SlotTasks {
-    /// Selects which of a slot's `tasks` to keep. Sets the desired state `Shutdown` on the tasks that have ended, have
-    /// lost their node or are no longer needed.
-    fn select(draft: &mut Draft<'_>, service: &Service, tasks: &[Arc<Task>]) -> Self {
-        let (lost, live): (Vec<_>, Vec<_>) =
-            tasks.iter().filter(|task| task.should_run()).partition(|task| is_lost(draft, task));
-        let serving = live.iter().filter(|task| serving_rank(task) > 0);
-        let serving =
-            serving.max_by_key(|task| (serving_rank(task), task.age())).map(|task| Arc::clone(task));
-        let younger = |task: &Task| serving.as_ref().is_none_or(|serving| task.age() > serving.age());
-        let successor = live.last().filter(|task| younger(task)).map(|task| Arc::clone(task));
-        let mut kept = Self { serving, successor };
-        if let (Some(serving), Some(next)) = (&kept.serving, &kept.successor) {
-            let store = draft.store();
-            let leaves = has_to_move(store, service, serving) || is_outdated(store, service, serving);
-            let stops = order(service) == UpdateOrder::StopFirst || blocks_successor(store, serving, next);
-            if !leaves && !is_moving(service, serving) {
-                kept.successor = None;
-            } else if leaves && stops {
-                kept.serving = None;
-            }
-        }
-        let surplus = live.into_iter().filter(|task| !kept.has(task));
-        lost.into_iter().chain(surplus).for_each(|task| retire(draft, task, TaskState::Shutdown));
-        kept
-    }
-
-    fn has(&self, task: &Task) -> bool {
-        [&self.serving, &self.successor].into_iter().flatten().any(|kept| kept.id == task.id)
-    }
-}
-
-/// Returns whether the running task `serving` must stop before its replacement, `next`, can be scheduled. That is so only
-/// if `next` fits on the node of `serving` once that task is gone, and no other task of the service is stopping.
-fn blocks_successor(store: &Store, serving: &Task, next: &Task) -> bool {
-    let leaves = |task: &Task| !task.should_run() && is_active_on_live_node(store, task);
-    is_unschedulable(next)
-        && store.task_obstacle(next).is_none()
-        && needs_place_of(store, next, serving)
-        && !store.service_tasks(next.service).any(|task| leaves(task))
-}
-
-/// Returns whether a task must move because its node is draining or no longer satisfies the placement constraints. A
-/// drain does not move the task of a standalone container, or of a job that must not run twice.
-///
-/// An up-to-date task is checked against the service's current constraints, because those can change without making the
-/// task outdated. An outdated task is checked against its own constraints, because the rolling update applies the new
-/// ones.
-///
-/// A task can have a node before the scheduler has assigned it, for example the node that holds its volume data. Such a
-/// task must move if `bound_node` no longer returns that node.
-///
-/// Returns `false` for a running task with movable volumes. `follow_volumes` replaces such a task once its data has
-/// been copied. Returns `true` for a task on a copy that is no longer the volume's current copy.
-fn has_to_move(store: &Store, service: &Service, task: &Task) -> bool {
-    if task.status.state < TaskState::Assigned {
-        return task.node != bound_node(store, task);
-    }
-    if store.has_cluster_volumes(task) {
-        return task.volumes.iter().filter_map(|name| store.cluster_volume(name)).any(|volume| {
-            volume.pending == Some(StampAction::Create)
-                || store.volume_location(&volume.name).is_some_and(|set| Some(set.node) != task.node)
-        });
-    }
-    if task.runs_at_most_once() {
-        return false;
-    }
-    if let Some(pin) = store.directory_pin(task) {
-        return task.node != Some(pin.node);
-    }
-    if let Some(set) = store.volumes_of(task).filter(|set| set.is_portable()) {
-        return task.status.state < TaskState::Running && task.node != Some(set.node);
-    }
-    let Some(node) = task.node.and_then(|node| store.node(node)) else { return false };
-    let spec = if is_outdated(store, service, task) { &task.spec } else { &service.spec.task };
-    let is_drained = node.spec.availability == Availability::Drain && !service.spec.is_attachment();
-    is_drained || !spec.placement.admits(node)
 }

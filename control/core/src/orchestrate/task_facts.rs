@@ -1,8 +1,10 @@
 //! Functions that answer questions about a task, such as whether it has ended or lost its node.
 
+use std::sync::Arc;
+
 use crate::draft::Draft;
 use crate::id::NodeId;
-use crate::object::{Health, NodeState, Service, Task, TaskState};
+use crate::object::{Health, Node, NodeState, Service, Task, TaskState};
 use crate::orchestrate::slot::Slot;
 use crate::store::Store;
 use crate::time::Timestamp;
@@ -10,7 +12,7 @@ use crate::time::Timestamp;
 /// Returns whether the task completed, failed or was rejected, as opposed to being shut down. Only then does the
 /// restart delay apply.
 pub(super) fn ended_by_itself(task: &Task) -> bool {
-    matches!(task.status.state, TaskState::Complete | TaskState::Failed | TaskState::Rejected)
+    task.status.has_ended_by_itself()
 }
 
 /// Returns whether the task never reached `Running` and did not end on its own. For example, its node went down or
@@ -30,28 +32,50 @@ pub(super) fn ended_at(draft: &Draft<'_>, task: &Task) -> Timestamp {
     known.map_or(draft.now(), |known| known.meta.updated_at)
 }
 
-/// Returns whether the task has ended or is assigned to a lost node. A node is lost if it has left the cluster, has
-/// been removed, or is still down at its `replace_at` deadline. A task that its agent is about to stop for a host
-/// shutdown is also lost.
-///
-/// Returns `false` if the task is on a down node and must wait for that node to return, for example because of a local
-/// volume.
+/// Returns whether the task has ended or will never serve again. That includes a task whose node has left the cluster,
+/// was removed or is shutting down, and a task that was never started on an [overdue](is_overdue) node.
 pub(super) fn is_lost(draft: &Draft<'_>, task: &Task) -> bool {
-    let placed = task.status.state >= TaskState::Assigned;
-    let node = task.node.and_then(|node| draft.store().node(node));
+    let has_no_node = task.node.and_then(|node| draft.store().member(node)).is_none();
     task.status.state.is_final()
         || task.status.container.as_ref().is_some_and(|container| container.health == Health::Stopping)
-        || (placed
-            && node.is_none_or(|node| node.status.has_lost_tasks(draft.now()))
-            && !draft.store().waits_for_node_recovery(task))
+        || (is_assigned(task) && (has_no_node || (!task.may_be_running() && is_overdue(draft, task))))
 }
 
-/// Returns the time at which a task on a down node counts as lost and can be replaced. Returns `None` if the node is
+/// Returns whether the task needs a replacement although it may still be running, because its node is
+/// [overdue](is_overdue). Such a task is not stopped until another task of its slot is ready.
+///
+/// A global service's task has no other node to go to, and a task that a stale node depends on has to stay.
+pub(super) fn is_unknown(draft: &Draft<'_>, task: &Task) -> bool {
+    task.slot > 0
+        && task.may_be_running()
+        && is_overdue(draft, task)
+        && draft.store().stale_backend(task).is_none()
+}
+
+/// Returns whether the task's node is still down at its `replace_at` deadline, and the task need not wait for that node.
+fn is_overdue(draft: &Draft<'_>, task: &Task) -> bool {
+    down_node(draft.store(), task).is_some_and(|node| node.status.has_lost_tasks(draft.now()))
+        && !draft.store().waits_for_node_recovery(task)
+}
+
+/// Returns the task's node if that node is down.
+pub(super) fn down_node<'s>(store: &'s Store, task: &Task) -> Option<&'s Arc<Node>> {
+    store.node(task.node?).filter(|node| node.status.state == NodeState::Down)
+}
+
+/// Returns whether the stored status of the task comes from a node that is up, and not from a cluster backup.
+pub(super) fn is_confirmed(store: &Store, task: &Task) -> bool {
+    let node = task.node.and_then(|node| store.node(node));
+    node.is_some_and(|node| !node.status.state.is_down_or_left() && !node.status.awaits_adoption)
+}
+
+/// Returns the time at which a task on a down node can be replaced. Returns `None` if the node is
 /// not down or the task has ended. Also returns `None` if the task must wait indefinitely for its node to return.
 pub(super) fn lost_at(store: &Store, task: &Task) -> Option<Timestamp> {
-    let node =
-        task.node.and_then(|node| store.node(node)).filter(|_| !store.waits_for_node_recovery(task))?;
-    node.status.replace_at.filter(|_| node.status.state == NodeState::Down && !task.status.state.is_final())
+    down_node(store, task)
+        .filter(|_| task.may_run() && !store.waits_for_node_recovery(task))?
+        .status
+        .replace_at
 }
 
 /// Returns whether the task has not ended and is assigned to a node that is up. Such a node will report when the task
@@ -85,22 +109,23 @@ pub(super) fn bound_node(store: &Store, task: &Task) -> Option<NodeId> {
     }
 }
 
-/// Pins a new task to the node that stores its volumes. If the volumes are busy, sets the desired state to `Ready` so
+/// Pins a new task to the node that stores its volumes. If the task [must wait](is_held_up), sets the desired state to `Ready` so
 /// that the task is prepared but not started.
 pub(super) fn bind_to_volumes(store: &Store, mut task: Task) -> Task {
     task.node = bound_node(store, &task);
-    if are_volumes_busy(store, &task) {
+    if is_held_up(store, &task) {
         task.desired_state = TaskState::Ready;
     }
     task
 }
 
-/// Returns whether the task must wait for its volumes. It must wait while a volume move is past its `Copying` phase. It
-/// must also wait while a task of a removed service still mounts the volumes, which happens when a stack is removed and
-/// immediately redeployed, or a service is renamed.
-pub(super) fn are_volumes_busy(store: &Store, task: &Task) -> bool {
+/// Returns whether the task must not start yet. It must wait while a volume move is past its `Copying` phase, and while
+/// it could run twice against its service's wish. It must also wait while a task of a removed service still mounts the
+/// volumes, which happens when a stack is removed and immediately redeployed, or a service is renamed.
+pub(super) fn is_held_up(store: &Store, task: &Task) -> bool {
     let predecessors = store.service(task.service).into_iter().flat_map(|it| &it.release.predecessors);
     predecessors.flat_map(|id| store.service_tasks(*id)).any(|it| is_active_on_live_node(store, it))
+        || store.possible_twin_node(task).is_some()
         || store.volumes_of(task).is_some_and(|set| {
             set.is_switching() || store.volume_users(set).any(|user| store.service(user.service).is_none())
         })

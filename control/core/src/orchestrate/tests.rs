@@ -7,6 +7,8 @@ mod jobs;
 mod local_data;
 mod moves;
 mod nodes;
+mod outages;
+mod placer;
 mod random;
 mod rebalance;
 mod restarts;

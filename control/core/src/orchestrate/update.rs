@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::slot::Slot;
 use super::slot_operations::{new_task, replace};
+use super::slot_reconciler::REPLICA_RETRY;
 use super::update_status::{complete, config, is_paused, is_updating, order, state, was_never_updated};
 use super::{canary, dependencies};
 use crate::draft::Draft;
@@ -122,11 +123,16 @@ impl Updater {
         };
         let spared = canary::old_version_slots(service);
         let may_proceed = !is_paused(service) && dependencies::are_ready(draft.store(), service);
+        let mut retry_at = None;
         while rollout.changing.len() < max_changing && may_proceed && !draft.is_full() {
             let Some((_, slot)) = rollout.waiting.first().copied().filter(|_| rollout.waiting.len() > spared)
             else {
                 break;
             };
+            if slot.tasks(draft.store()).iter().any(|task| draft.store().stale_backend(task).is_some()) {
+                retry_at = Some(draft.now().next_multiple_of(REPLICA_RETRY));
+                break;
+            }
             let task = new_task(draft, service, slot);
             replace(draft, slot, order(service), Task { monitored: true, ..task });
             rollout.set(slot, &SlotProgress::of(draft, service, slot, self.takeover));
@@ -139,7 +145,11 @@ impl Updater {
         let begun = is_updating(service) && committed == Some(state(service));
         let has_ended = begun && !open && rollout.monitored_until <= draft.now();
         // Old tasks serve their open connections until they have stopped. The end of each task resumes the update.
-        if has_ended && draft.store().service_tasks(service.id).any(|task| draft.store().is_stopping(task)) {
+        let store = draft.store();
+        let lingers = |task: &Task| {
+            store.is_stopping(task) || (store.is_outdated(task) && store.stale_backend(task).is_some())
+        };
+        if has_ended && store.service_tasks(service.id).any(|task| lingers(task)) {
             self.rollouts.insert(service.id, rollout);
             return;
         } else if has_ended {
@@ -150,18 +160,18 @@ impl Updater {
             hold(draft, service);
         }
         if open || is_updating(service) {
-            self.wait(service, rollout);
+            self.wait(service, rollout, retry_at);
         }
     }
 
     /// Saves the progress of an unfinished update. Also sets a timer for the update's next step, if the time of that
-    /// step is known.
-    fn wait(&mut self, service: &Service, rollout: Rollout) {
+    /// step is known. `retry_at` is set if the update waits for a stale node.
+    fn wait(&mut self, service: &Service, rollout: Rollout, retry_at: Option<Timestamp>) {
         let next = match rollout.changing.first() {
             Some((until, _)) => Some(*until).filter(|until| *until < SlotProgress::OPEN_END),
             None => Some(rollout.monitored_until).filter(|_| !rollout.is_open() && is_updating(service)),
         };
-        self.timers.extend(next.map(|at| (service.id, at)));
+        self.timers.extend(next.into_iter().chain(retry_at).min().map(|at| (service.id, at)));
         self.rollouts.insert(service.id, rollout);
     }
 }

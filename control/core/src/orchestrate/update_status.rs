@@ -115,6 +115,9 @@ pub(super) fn config(service: &Service) -> UpdateConfig {
             UpdateSetting::FailureAction => config.failure_action = FailureAction::Pause,
         }
     }
+    if service.spec.labels.parsed().at_most_once {
+        config.order = UpdateOrder::StopFirst;
+    }
     config
 }
 

@@ -186,6 +186,7 @@ impl Store {
             Change::Cluster(delta) => self.cluster = delta.new,
             Change::Node(Delta { old, new }) => {
                 self.index_volume_report(old.as_deref(), new.as_deref());
+                self.index_stale_node(old.as_deref(), new.as_deref());
                 swap(&mut self.nodes, old, new, |node| node.id);
             }
             Change::Volume(Delta { old, new }) => swap(&mut self.volumes, old, new, Volume::key),

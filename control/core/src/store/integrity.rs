@@ -116,8 +116,10 @@ impl Store {
             return Ok(());
         }
         let next = self.next_endpoint();
+        // An adopted task brings the IDs that it got before the cluster was restored. `leader/adoption.rs` checks them.
+        let is_adopted = old.is_none() && new.running_at.is_some();
         for endpoint in &new.endpoints {
-            if !has_endpoint(old, endpoint.id) && endpoint.id < next {
+            if !is_adopted && !has_endpoint(old, endpoint.id) && endpoint.id < next {
                 let what = UniqueValue::Endpoint(endpoint.id.0);
                 return Err(Conflict::Taken { key, what, owner: Key::Cluster });
             }

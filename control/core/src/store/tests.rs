@@ -92,6 +92,7 @@ fn task(store: &Store, number: u128, id: u32, address: &str) -> Task {
         stamps: [].into(),
         inherited: None,
         succession: None,
+        restart_labels: crate::object::RestartLabels::default(),
     }
 }
 

@@ -372,18 +372,25 @@ impl Store {
     }
 
     /// Returns the reason why `set` cannot move to any node: one of its volumes has no usable current copy, several
-    /// replicas share volumes with node scope, or a task would not move with the volumes.
+    /// replicas share volumes with node scope, a task would not move with the volumes, or a node is stale.
     pub(crate) fn move_blocker(&self, set: &VolumeSet) -> Option<String> {
         let mut volumes = set.names.iter().filter_map(|name| self.volume(name));
         if let Some((volume, obstacle)) = volumes.find_map(|it| Some((it, self.volume_obstacle(it)?))) {
             return Some(self.describe_obstacle(&volume.name, obstacle));
         }
         let live: Vec<_> = self.volume_users(set).filter(|task| task.should_run()).collect();
+        if let Some(reason) = live.iter().find_map(|task| self.describe_stale_backend(task)) {
+            return Some(reason);
+        }
         let first = live.first()?;
         let has_cluster_scope = set.names.iter().any(|name| self.cluster_volume(name).is_some());
         let other = live.iter().find(|task| (task.service, task.slot) != (first.service, first.slot));
         if let Some(other) = other.filter(|_| !has_cluster_scope) {
-            return Some(format!("the tasks {} and {} share it", first.slot_name(), other.slot_name()));
+            return Some(format!(
+                "the tasks {} and {} share it; stop all but one of them",
+                first.slot_name(),
+                other.slot_name()
+            ));
         }
         let follows = |task: &Task| {
             self.has_cluster_volumes(task) == has_cluster_scope
@@ -458,15 +465,30 @@ impl Store {
             0 => service.spec.is_pinned_by_volumes(&task.spec),
             _ => self.volumes_of(task).is_some_and(|set| Some(set.node) == task.node),
         };
+        let must_not_repeat = task.runs_at_most_once() || service.spec.labels.parsed().at_most_once;
         let is_bound = service.spec.is_attachment()
-            || (task.runs_at_most_once() && task.status.state >= TaskState::Assigned)
+            || (must_not_repeat && task.status.state >= TaskState::Assigned)
             || has_data_there()
             || self.pinned_node(task) == task.node;
         task.may_run() && is_bound
     }
+
+    /// Returns a silent node that may run another task of the replica of `task`, if the service has the label
+    /// [`AT_MOST_ONCE`](crate::label::AT_MOST_ONCE). After a cluster restore, that is any node that has not reported.
+    pub fn possible_twin_node(&self, task: &Task) -> Option<&Arc<Node>> {
+        self.service(task.service).filter(|it| task.slot > 0 && it.spec.labels.parsed().at_most_once)?;
+        let others = self.slot_tasks(task.service, task.slot).filter(|other| {
+            other.id != task.id && (TaskState::Assigned..=TaskState::Running).contains(&other.status.state)
+        });
+        let down =
+            others.filter_map(|other| self.node(other.node?)).find(|it| it.status.state == NodeState::Down);
+        down.or_else(|| {
+            self.nodes().find(|node| node.status.awaits_adoption && self.member(node.id).is_some())
+        })
+    }
 }
 
 /// Returns whether `node` is not drained and satisfies the placement constraints of `spec`.
-pub(super) fn may_stay(node: &Node, spec: &TaskSpec) -> bool {
+pub(crate) fn may_stay(node: &Node, spec: &TaskSpec) -> bool {
     node.spec.availability != Availability::Drain && spec.placement.admits(node)
 }

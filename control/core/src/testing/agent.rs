@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::Disk;
-use crate::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate, EndpointView, GapError};
+use crate::assignment::{
+    AssignmentDigest, AssignmentSet, AssignmentUpdate, EndpointView, GapError, HeldTask,
+};
 use crate::id::TaskId;
 use crate::object::{ContainerStatus, EndpointId, Health, LocalData, Task, TaskCause, TaskState, TaskStatus};
 use crate::time::Timestamp;
@@ -97,6 +99,12 @@ impl FakeAgent {
     pub fn held(&self) -> Option<AssignmentDigest> {
         let held = AssignmentDigest { version: self.version, digest: self.set.digest() };
         Some(held).filter(|held| held.version > 0)
+    }
+
+    /// Returns the tasks that the agent lists when it opens a session.
+    pub fn held_tasks(&self) -> Vec<HeldTask> {
+        let held = |task: &Task| HeldTask::new(task, self.states.get(&task.id).unwrap_or(&task.status));
+        self.set.tasks.values().filter(|task| task.should_run()).map(held).collect()
     }
 
     /// Starts a new session with the leader. Task statuses that the leader did not acknowledge in the previous session

@@ -77,7 +77,7 @@ impl SchedulerHarness {
                 .apply(index, transaction)
                 .expect("a transaction built from the current store cannot conflict");
             for change in &changes {
-                self.scheduler.observe(change);
+                self.scheduler.observe(&self.store, change);
             }
         }
     }

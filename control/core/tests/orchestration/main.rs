@@ -3,7 +3,8 @@
 //!
 //! [`scenario`] runs random scenarios, one per seed. Set `SEEDS=n` to run `n` seeds, or `SEED=k` to replay and print
 //! one. [`sweep`] runs combinations of update settings and faults. The invariants are in [`rules`].
-//! [`disks`] runs random scenarios with volumes, and [`calendar`] with scheduled jobs. Both take the same variables.
+//! [`disks`] runs random scenarios with volumes, and [`calendar`] with scheduled jobs. [`outages`] has only
+//! faults of the control plane. All three take the same variables.
 
 // Allow panics throughout this crate, because all of it is test code. Clippy's own exemption covers only `#[test]`
 // functions.
@@ -17,6 +18,7 @@ mod calendar;
 mod cron;
 mod disks;
 mod images;
+mod outages;
 mod rules;
 mod scenario;
 mod sweep;
@@ -50,6 +52,17 @@ fn tasks_never_start_without_acknowledged_writes() {
     let default = if std::env::var_os("MESH_LONG").is_some() { SEEDS_LONG } else { SEEDS };
     let seeds = from_environment("SEEDS").unwrap_or(default);
     let broken = broken(seeds, |seed| disks::run(seed, &[], false));
+    assert!(broken.is_empty(), "{}replay one with SEED=k: {broken:#?}", count(&broken, seeds));
+}
+
+#[test]
+fn control_plane_faults_stop_no_needed_task() {
+    if let Some(seed) = from_environment("SEED") {
+        return outages::run(seed, true);
+    }
+    let default = if std::env::var_os("MESH_LONG").is_some() { 10_000 } else { 300 };
+    let seeds = from_environment("SEEDS").unwrap_or(default);
+    let broken = broken(seeds, |seed| outages::run(seed, false));
     assert!(broken.is_empty(), "{}replay one with SEED=k: {broken:#?}", count(&broken, seeds));
 }
 

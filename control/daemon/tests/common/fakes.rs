@@ -203,6 +203,7 @@ impl Runtime for FakeRuntime {
         };
         self.container_events.emit(ContainerAction::Create, launch, &prepared);
         let found = ExistingTask {
+            is_interrupted: false,
             launch: launch.clone(),
             prepared: prepared.clone(),
             image: self.image.lock().unwrap().clone(),

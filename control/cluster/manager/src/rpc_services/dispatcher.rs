@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use mesh_core::assignment::AssignmentDigest;
+use mesh_core::assignment::{AssignmentDigest, HeldTask};
 use mesh_core::id::{NodeId, SessionId, TaskId};
 use mesh_core::leader::Event;
 use mesh_core::leader::Source;
@@ -174,6 +174,12 @@ fn opened(
     if description.volumes.as_ref().is_some_and(VolumeReport::exceeds_limit) {
         limits::reached(NODE_REPORTS, node);
     }
+    let tasks: Option<Vec<HeldTask>> =
+        hello.tasks.as_ref().map(|tasks| envelope::open("the node's tasks", Some(tasks))).transpose()?;
+    if tasks.as_ref().is_some_and(|tasks| tasks.len() > STATUSES_MAX) {
+        limits::reached(NODE_REPORTS, node);
+        return Err(Status::invalid_argument("the agent has listed more tasks than a node can have"));
+    }
     Ok(Opened {
         node,
         session,
@@ -182,6 +188,7 @@ fn opened(
         data_path_addr: address("data path address", &hello.data_path_addr)?,
         source,
         held: hello.held.as_ref().map(decode_digest).transpose()?,
+        tasks,
         outbound,
     })
 }
@@ -203,8 +210,10 @@ pub fn address(what: &str, text: &str) -> Result<IpAddr, Status> {
 /// Returns the size of the parts of a message that can be large and reach the leader's inbox.
 fn payload_bytes(kind: &agent_message::Kind) -> usize {
     match kind {
-        agent_message::Kind::Hello(Hello { description: Some(payload), .. })
-        | agent_message::Kind::Statuses(Statuses { statuses: Some(payload), .. })
+        agent_message::Kind::Hello(Hello { description, tasks, .. }) => {
+            description.iter().chain(tasks).map(|payload| payload.body.len()).sum()
+        }
+        agent_message::Kind::Statuses(Statuses { statuses: Some(payload), .. })
         | agent_message::Kind::Reachable(Reachable { nodes: Some(payload) }) => payload.body.len(),
         agent_message::Kind::Unschedulable(Unschedulable { reason }) => reason.len(),
         _ => 0,
@@ -248,12 +257,14 @@ async fn listen(
 /// Fails if an agent's node description or task statuses use a field that the cluster version does not support yet.
 /// Without this check, Raft would reject the leader's whole transaction, including the changes of other nodes.
 fn check_version(kind: &agent_message::Kind, version: ClusterVersion) -> Result<(), Status> {
-    let (agent_message::Kind::Hello(Hello { description: Some(report), .. })
-    | agent_message::Kind::Statuses(Statuses { statuses: Some(report), .. })) = kind
-    else {
-        return Ok(());
+    let reports = match kind {
+        agent_message::Kind::Hello(Hello { description, tasks, .. }) => [description, tasks],
+        agent_message::Kind::Statuses(Statuses { statuses, .. }) => [statuses, &None],
+        _ => return Ok(()),
     };
-    NeedsUpgrade::check(&report.body, version).map_err(|error| Status::invalid_argument(error.to_string()))
+    let checked =
+        reports.into_iter().flatten().try_for_each(|report| NeedsUpgrade::check(&report.body, version));
+    checked.map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
 fn to_input(

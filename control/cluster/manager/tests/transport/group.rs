@@ -383,6 +383,8 @@ fn node(id: NodeId, role: Role, manager: Option<ManagerStatus>, padding: String)
             is_data_path_unproven: false,
             assigned_number: None,
             nat_addr: None,
+            silence: mesh_core::object::Silence::default(),
+            awaits_adoption: false,
             state: NodeState::Unknown,
             message: String::new(),
             addr,

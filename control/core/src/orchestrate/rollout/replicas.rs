@@ -138,6 +138,7 @@ fn serves(store: &Store, task: &Task) -> bool {
 fn slots<'a>(store: &'a Store, service: &Service) -> BTreeMap<Slot, Replica<'a>> {
     let mut tasks: Vec<_> =
         store.service_tasks(service.id).filter(|it| is_from_current_run(service, it)).collect();
+    tasks.retain(|task| !store.is_absent_global_task(task));
     tasks.sort_by_key(|task| task.age());
     let mut slots = BTreeMap::<_, Replica<'_>>::new();
     for task in tasks {
@@ -145,7 +146,8 @@ fn slots<'a>(store: &'a Store, service: &Service) -> BTreeMap<Slot, Replica<'a>>
         let is_current = service.spec.mode.is_job() || !is_outdated(store, service, task);
         let lacks_address =
             task.accepts_connections() && (store.misses_ingress(task) || store.misses_gateway(task));
-        if store.waits_for_node_recovery(task) || store.is_held_back(task) || lacks_address {
+        let is_held_back = store.is_held_back(task) || store.describe_stale_wait(task).is_some();
+        if store.waits_for_node_recovery(task) || is_held_back || lacks_address {
             replica.waiting = Some(task);
         } else if ended_by_itself(task) {
             replica.has_run_other_spec = !is_current;

@@ -23,18 +23,27 @@ fn global_service_runs_one_task_per_node() {
 }
 
 #[test]
-fn global_service_stops_on_unavailable_nodes_and_resumes_when_they_return() {
+fn global_service_leaves_drained_node_and_waits_for_silent_node() {
     let mut cluster = VirtualCluster::new(3, 5);
     let service = global(&mut cluster);
     converge(&mut cluster, service, 3);
     cluster.update_node(node(2), |spec| spec.availability = Availability::Drain).unwrap();
     cluster.silence(node(3));
-    cluster.run_for(secs(10));
-    assert_eq!(by_node(&cluster, service).into_keys().collect::<Vec<_>>(), [node(1)]);
+    let silent = cluster.running_on(node(3));
+    cluster.run_for(Duration::from_hours(25));
+    assert_eq!(by_node(&cluster, service).into_keys().collect::<Vec<_>>(), [node(1), node(3)]);
+    let observer = crate::rollout::Observer::default();
+    let rollout = observer.rollout(&cluster.store, cluster.store.service(service).unwrap(), cluster.now);
+    assert_eq!(
+        (rollout.replicas.done, rollout.replicas.total),
+        (1, Some(1)),
+        "no command waits for the node"
+    );
     cluster.update_node(node(2), |spec| spec.availability = Availability::Active).unwrap();
     cluster.resume(node(3));
     cluster.run_for(secs(2));
-    assert_eq!(cluster.running(service), 3, "a returning node should get its task again");
+    assert_eq!(cluster.running(service), 3, "the active node should get its task again");
+    assert_eq!(ids(&cluster.running_on(node(3))), ids(&silent));
     assert_eq!(cluster.live(service).len(), 3);
 }
 

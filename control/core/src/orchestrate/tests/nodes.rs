@@ -21,9 +21,7 @@ fn tasks_of_down_node_are_replaced_and_old_tasks_stop_after_node_returns() {
     let (mut cluster, service) = running(3, 3);
     let lost = cluster.live(service).into_iter().find(|task| task.node == Some(node(3))).unwrap();
     cluster.silence(node(3));
-    cluster
-        .run_until(secs(10), |cluster| cluster.live(service).iter().all(|task| task.id != lost.id))
-        .unwrap();
+    cluster.run_until(secs(10), |cluster| cluster.live(service).len() == 4).unwrap();
     let took = converge(&mut cluster, service, 3);
     assert!(took < Duration::from_millis(200), "the replacement should start immediately: {took:?}");
     let old = cluster.store.task(lost.id).unwrap();
@@ -119,16 +117,18 @@ fn tasks_are_orphaned_after_node_is_down_for_a_day() {
 }
 
 #[test]
-fn pending_tasks_are_scheduled_when_node_returns() {
+fn pending_replacements_are_dropped_when_node_returns() {
     let (mut cluster, service) = running(1, 2);
+    let before = ids(&cluster.live(service));
     cluster.silence(node(1));
     cluster.run_for(secs(10));
-    let waiting: Vec<_> = cluster.live(service).iter().map(|task| task.status.err.clone()).collect();
+    let new = cluster.live(service).into_iter().filter(|task| !before.contains(&task.id));
+    let waiting: Vec<_> = new.map(|task| task.status.err).collect();
     assert_eq!(waiting, ["no suitable node (1 node not available for new tasks)"; 2]);
     cluster.resume(node(1));
     cluster.run_for(SOON);
     assert_eq!(cluster.running(service), 2);
-    assert_eq!(cluster.agent(node(1)).set().tasks.len(), 2, "the old tasks should have stopped");
+    assert_eq!(ids(&cluster.live(service)), before);
     cluster.check_assignments();
 }
 

@@ -172,7 +172,7 @@ fn rebalance_ignores_unavailable_nodes() {
 fn rebalance_moves_tasks_back_to_recovered_node() {
     let (mut cluster, service) = running(3, 6);
     cluster.silence(node(3));
-    cluster.run_for(secs(10));
+    cluster.run_for(secs(11));
     cluster.resume(node(3));
     cluster.run_for(secs(10));
     assert_eq!(counts(&cluster, service), [3, 3], "tasks should not move back automatically");

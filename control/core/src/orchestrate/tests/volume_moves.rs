@@ -155,7 +155,7 @@ fn volume_with_node_scope_does_not_move_while_two_tasks_share_it() {
     converge(&mut cluster, sidecar, 1);
     drain(&mut cluster, home);
     run_checked(&mut cluster, secs(60));
-    assert!(set(&cluster).error.unwrap().ends_with("share it"));
+    assert!(set(&cluster).error.unwrap().ends_with("share it; stop all but one of them"));
     assert_eq!((assert_runs_with_data(&cluster, service), phase(&cluster)), (home, None));
     cluster.remove_service(sidecar).unwrap();
     complete_moves(&mut cluster);
@@ -170,7 +170,10 @@ fn volume_move_does_not_overwrite_volume_with_same_name() {
     drain(&mut cluster, NodeId::from_bits(2));
     cluster.run_for(secs(60));
     let errors: Vec<_> = cluster.store.volume_sets().filter_map(|set| set.error.clone()).collect();
-    assert_eq!(errors, ["every suitable node has a different volume with the same name"]);
+    assert_eq!(
+        errors,
+        ["every suitable node has a different volume with the same name; remove one of those volumes"]
+    );
     assert_eq!(cluster.running(service), 2);
 }
 

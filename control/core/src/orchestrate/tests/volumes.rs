@@ -232,7 +232,7 @@ fn new_volume_is_placed_again_if_its_node_never_creates_it() {
 }
 
 #[test]
-fn scale_down_removes_task_on_down_node_first() {
+fn scale_down_keeps_lowest_slot_on_down_node() {
     let mut cluster = VirtualCluster::new(3, 7);
     let service = cluster.create_service(with_volume(3)).unwrap();
     converge(&mut cluster, service, 3);
@@ -241,7 +241,7 @@ fn scale_down_removes_task_on_down_node_first() {
     cluster.run_for(secs(20));
     cluster.scale_service(service, 2).unwrap();
     cluster.run_for(SOON);
-    assert_eq!(slots(&cluster, service), [2, 3]);
+    assert_eq!(slots(&cluster, service), [1, 2]);
 }
 
 #[test]

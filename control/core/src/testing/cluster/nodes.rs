@@ -196,7 +196,10 @@ impl VirtualCluster {
         let data_path_addr = node.join.data_path_addr;
         let source = crate::leader::Source::direct(node.join.source.unwrap_or(addr));
         node.agent.begin_session();
-        let held = node.agent.held();
+        let (held, tasks) = (node.agent.held(), node.agent.held_tasks());
+        if held.is_some() {
+            self.step(Event::TasksHeld { node: id, tasks });
+        }
         self.step(Event::SessionOpened {
             node: id,
             session,

@@ -246,13 +246,14 @@ pub async fn share(State(api): State<ClusterApi>, Path(name): Path) -> Result<St
 
 /// Handles `GET /mesh/v1/nodes/ID/immovable-data`.
 ///
-/// Returns an array of messages about the directories and anonymous volumes that a drain of the node cannot move.
+/// Returns an array of messages about the directories, anonymous volumes and tasks that a drain of the node cannot move.
 pub async fn immovable_data(
     State(api): State<ClusterApi>,
     Path(id): Path,
 ) -> Result<Json<Vec<String>>, ApiError> {
     let store = api.cluster.manager()?.read().await?;
-    Ok(Json(store.immovable_data(store.find_node(&id).map_err(Refusal::from)?.id)))
+    let node = store.find_node(&id).map_err(Refusal::from)?.id;
+    Ok(Json([store.immovable_data(node), store.drain_obstacles(node)].concat()))
 }
 
 /// Handles `GET /mesh/v1/volume-moves/ID`.

@@ -17,6 +17,8 @@ fn store() -> Store {
         is_data_path_unproven: false,
         assigned_number: None,
         nat_addr: None,
+        silence: mesh_core::object::Silence::default(),
+        awaits_adoption: false,
         state: NodeState::Unknown,
         message: String::new(),
         addr,
