@@ -6,6 +6,7 @@
 
 mod host_shutdown;
 mod listening;
+mod local_restart;
 mod operations;
 mod rendering;
 mod saving;
@@ -152,6 +153,8 @@ pub async fn start<N: NodeNetwork>(
         host_shutdown: None,
     };
     agent.adopt(saved, found);
+    // The session is already running, and must not report the saved statuses of tasks that have ended.
+    agent.reconcile();
     essential::spawn_until("agent", stopped, agent.run(events, runtime_events, stop));
     Ok(())
 }
@@ -163,7 +166,6 @@ impl Agent {
         mut runtime_events: mpsc::Receiver<RuntimeEvent>,
         stop: CancellationToken,
     ) {
-        self.reconcile();
         loop {
             let event = tokio::select! {
                 () = stop.cancelled() => return,
@@ -184,6 +186,9 @@ impl Agent {
             Event::Update(update) => self.update(update),
             // Ignore a send error, because the caller may have stopped waiting for the reply.
             Event::GetDigest(reply) => drop(reply.send(self.assignment_digest())),
+            Event::GetTasks(reply) => {
+                drop(reply.send(self.tasks.values().filter_map(ManagedTask::held).collect()))
+            }
             Event::GetRetention(reply) => {
                 let limit = self.set.settings.task_history_limit;
                 drop(reply.send((self.version > 0).then(|| (self.set.names.clone(), limit))));
@@ -299,6 +304,7 @@ impl Agent {
             entry.run.awaits_secrets_and_configs = false;
             entry.task.endpoints.clone_from(&task.endpoints);
             entry.task.succession.clone_from(&task.succession);
+            entry.task.restart_labels = task.restart_labels;
             entry.follow_withdrawal(&self.set);
             let wanted = Wanted::of(task.desired_state);
             entry.run.wanted = entry.run.wanted.max(wanted);
@@ -403,6 +409,7 @@ impl Agent {
         self.stop_tasks_for_host_shutdown();
         let ids: Vec<TaskId> = self.tasks.keys().copied().collect();
         for id in ids {
+            self.restart_without_manager(id);
             self.sync_port_watcher(id);
             self.advance(id);
             self.sync_health_check(id);
@@ -434,8 +441,7 @@ impl Agent {
                 Step::Run(Operation::Start) if !may_start => return,
                 Step::Report(report) => {
                     self.unsaved |= report.state >= TaskState::Starting;
-                    entry.report(report);
-                    self.outbox.put(id, entry.status.clone());
+                    self.report(id, report);
                 }
                 Step::Run(operation) => {
                     if operation == Operation::Drain {

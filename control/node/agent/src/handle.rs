@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate, ClusterNames, NodeRoleSpec};
+use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate, ClusterNames, HeldTask, NodeRoleSpec};
 use mesh_core::id::{ServiceId, TaskId};
 use mesh_core::object::Health;
 use mesh_dataplane::ProbeResults;
@@ -21,6 +21,8 @@ use crate::tasks::state_machine::Failure;
 pub enum Event {
     /// A manager sent an update to this node's assignments: the tasks and related cluster state that the node needs.
     Update(AssignmentUpdate),
+    /// A request for the tasks that this node has been asked to run.
+    GetTasks(oneshot::Sender<Vec<HeldTask>>),
     /// The runtime reported a change in a task's process.
     Runtime(RuntimeEvent),
     /// An operation on a task has finished.

@@ -104,6 +104,7 @@ pub fn task(id: u8, slot: u32) -> Task {
         stamps: [].into(),
         inherited: None,
         succession: None,
+        restart_labels: mesh_core::object::RestartLabels::default(),
     }
 }
 

@@ -11,7 +11,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mesh_core::assignment::{AssignmentChanges, AssignmentDigest, AssignmentSet};
+use mesh_core::assignment::{AssignmentChanges, AssignmentDigest, AssignmentSet, HeldTask};
 use mesh_core::id::TaskId;
 use mesh_core::object::{Task, TaskState, TaskStatus};
 use mesh_core::time::Timestamp;
@@ -67,6 +67,13 @@ impl SavedState {
         if let Some(container) = &mut status.container {
             (container.pid, container.exit_code) = (0, exit_code);
         }
+    }
+
+    /// Returns the tasks that the node had been asked to run.
+    pub fn held_tasks(&self) -> Vec<HeldTask> {
+        let wanted = self.set.tasks.values().filter(|task| task.should_run());
+        let status = |task: &Task| self.tasks.get(&task.id).map(|saved| &saved.status);
+        wanted.map(|task| HeldTask::new(task, status(task).unwrap_or(&task.status))).collect()
     }
 
     /// Returns the version and digest of the saved assignments, or `None` if there are none.

@@ -17,7 +17,7 @@ mod watchdog;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use mesh_core::assignment::{AssignmentDigest, GapError};
+use mesh_core::assignment::{AssignmentDigest, GapError, HeldTask};
 use mesh_core::id::NodeId;
 use mesh_core::object::NodeDescription;
 use mesh_identity::{IdentityError, ReloadableTls};
@@ -158,7 +158,12 @@ pub async fn keep(
     let mut selector = ManagerSelector::new(settings.node);
     let mut keeper = SessionKeeper {
         cursor: AssignmentCursor::after(saved),
-        digest_client: DigestClient { events: settings.events.clone(), saved: saved.digest(), up: false },
+        digest_client: DigestClient {
+            events: settings.events.clone(),
+            saved: saved.digest(),
+            tasks: saved.held_tasks(),
+            up: false,
+        },
         watchdog: Watchdog::new(settings.events.clone()),
         settings,
         managers,
@@ -181,6 +186,10 @@ pub async fn keep(
                 let result =
                     connection.run(manager, selector.connect_timeout()).instrument(span.clone()).await;
                 let stable = connection.uptime() >= STABLE_SESSION;
+                if keeper.settings.outbox.end_session() {
+                    // The agent now restarts its tasks by itself. Ignore a send error, which means that it has stopped.
+                    let _ = keeper.settings.events.send(Event::Reconcile);
+                }
                 keeper.settings.channel.send_replace(None);
                 keeper.settings.image_channel.send_replace(None);
                 let Err(error) = result else { return };
@@ -222,11 +231,13 @@ impl SessionKeeper {
     }
 }
 
-/// A handle for requesting the digest (hash) of the current assignments from the agent's event loop.
+/// A handle for requesting the digest (hash) of the current assignments, and the tasks, from the agent's event loop.
 struct DigestClient {
     events: mpsc::UnboundedSender<Event>,
     /// Digest of the assignments that the agent loaded from disk at startup.
     saved: Option<AssignmentDigest>,
+    /// The agent's tasks as of its last reply, or else as they were on disk at startup.
+    tasks: Vec<HeldTask>,
     /// Whether the agent has replied to at least one request for the digest (hash) of its assignments.
     up: bool,
 }
@@ -246,6 +257,18 @@ impl DigestClient {
             }
             Ok(Err(_)) | Err(_) => self.saved.filter(|_| !self.up),
         }
+    }
+
+    /// Returns the agent's tasks. Falls back to an earlier list if the agent does not reply in time.
+    async fn tasks(&mut self) -> &[HeldTask] {
+        let (reply, receiver) = oneshot::channel();
+        if self.up
+            && self.events.send(Event::GetTasks(reply)).is_ok()
+            && let Ok(Ok(tasks)) = timeout(DIGEST_TIMEOUT.1, receiver).await
+        {
+            self.tasks = tasks;
+        }
+        &self.tasks
     }
 
     /// Requests the digest of the agent's assignments. The agent replies after it has processed all earlier events.

@@ -343,6 +343,12 @@ impl Runtime for DockerRuntime {
         entry.stop(dir.path(), entry.record.stop_signal, |signal| entry.signal(signal)).await
     }
 
+    async fn announce_interruption(&self, task: &TaskId) {
+        if let Ok(entry) = self.inner.tasks.running(*task) {
+            self.inner.tasks.set_interrupted(&entry).await;
+        }
+    }
+
     async fn remove(&self, task: &TaskId) -> Result<(), RuntimeError> {
         let (inner, task) = (Arc::clone(&self.inner), *task);
         let remove = async move { inner.remove(task).await.map(|()| inner.tasks.remove(task)) };

@@ -300,6 +300,12 @@ impl Runtime for NativeRuntime {
         entry.stop(dir.path(), entry.record.stop_signal(), |signal| self.inner.signal(*task, signal)).await
     }
 
+    async fn announce_interruption(&self, task: &TaskId) {
+        if let Ok(entry) = self.inner.tasks.running(*task) {
+            self.inner.tasks.set_interrupted(&entry).await;
+        }
+    }
+
     async fn remove(&self, task: &TaskId) -> Result<(), RuntimeError> {
         let (inner, task) = (Arc::clone(&self.inner), *task);
         let remove = async move {

@@ -129,6 +129,9 @@ pub trait Runtime: Send + Sync + 'static {
     /// daemon restart, the call waits only for the rest of the grace period.
     async fn stop(&self, task: &TaskId) -> Result<Option<i32>, RuntimeError>;
 
+    /// Publishes [`RuntimeEvent::Interrupted`] for a running task. Call this before stopping a task behind its agent's back.
+    async fn announce_interruption(&self, _task: &TaskId) {}
+
     /// Kills the task if it is running, and removes its resources. Keeps its log and named volumes. Succeeds if the
     /// task does not exist.
     async fn remove(&self, task: &TaskId) -> Result<(), RuntimeError>;

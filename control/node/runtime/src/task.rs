@@ -213,6 +213,8 @@ pub struct ExistingTask {
     /// The time at which the task was prepared.
     pub created: Timestamp,
     pub state: RunState,
+    /// Whether [`RuntimeEvent::Interrupted`] has occurred.
+    pub is_interrupted: bool,
     /// The start and exit times of the main process.
     pub times: RunTimes,
 }
@@ -239,8 +241,8 @@ pub enum RuntimeEvent {
     /// The task's main process was killed, and the kernel's OOM killer has killed at least one process of this task.
     /// [`RuntimeEvent::Exited`] follows.
     OutOfMemory { task: TaskId },
-    /// The Docker Engine has stopped the task's main process. Published only after exit status 0, or for a task with
-    /// the label `mesh.until-exit`. [`RuntimeEvent::Exited`] follows.
+    /// The Docker Engine or the restore of a volume stops the task's main process, so exit status 0 does not mean that
+    /// its work is done. [`RuntimeEvent::Exited`] follows.
     Interrupted { task: TaskId },
     /// The process has exited.
     Exited {

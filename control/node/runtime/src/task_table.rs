@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -44,6 +45,7 @@ pub struct TaskEntry<R> {
     pub record: R,
     state: watch::Sender<(RunState, RunTimes)>,
     grace: GracePeriod,
+    is_interrupted: AtomicBool,
     /// The background job that waits for the task to exit. Dropping this `TaskEntry` cancels the job.
     pub watcher: Mutex<JoinSet<()>>,
 }
@@ -172,6 +174,7 @@ impl<R: Record> TaskTable<R> {
                 image: image.clone(),
                 created,
                 state,
+                is_interrupted: entry.is_interrupted.load(Ordering::Relaxed),
                 times,
             }
         };
@@ -189,8 +192,13 @@ impl<R: Record> TaskTable<R> {
     /// Adds a task that was created before the daemon restarted. Does not publish an event.
     pub fn adopt(&self, record: R, state: RunState, times: RunTimes) -> Arc<TaskEntry<R>> {
         let (task, state) = (record.parts().0.id, watch::Sender::new((state, times)));
-        let entry =
-            Arc::new(TaskEntry { record, state, grace: GracePeriod::default(), watcher: Mutex::default() });
+        let entry = Arc::new(TaskEntry {
+            record,
+            state,
+            grace: GracePeriod::default(),
+            is_interrupted: AtomicBool::new(false),
+            watcher: Mutex::default(),
+        });
         locked(&self.entries).insert(task, Arc::clone(&entry));
         entry
     }
@@ -205,6 +213,12 @@ impl<R: Record> TaskTable<R> {
     pub fn set_running(&self, entry: &TaskEntry<R>, pid: u32) {
         self.publish_container_event(ContainerAction::Start, &entry.record);
         entry.state.send_replace((RunState::Running { pid }, RunTimes { started: Some(now()), ended: None }));
+    }
+
+    /// Records and publishes [`RuntimeEvent::Interrupted`].
+    pub async fn set_interrupted(&self, entry: &TaskEntry<R>) {
+        entry.is_interrupted.store(true, Ordering::Relaxed);
+        self.publish(RuntimeEvent::Interrupted { task: entry.record.parts().0.id }).await;
     }
 
     /// Records that the task has exited, and notifies the subscribers.

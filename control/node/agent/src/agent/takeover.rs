@@ -45,8 +45,9 @@ impl Agent {
     /// in the runtime, the agent resumes from the state that the runtime reports.
     pub(super) fn take_over(&mut self, saved: SavedTask, wanted: Wanted) {
         let id = saved.task.id;
-        let found = self.unknown.remove(&id).map(|found| (found.prepared, found.state));
-        let mut run = TaskRun::adopted(wanted, saved.status.state, found);
+        let found = self.unknown.remove(&id);
+        let is_interrupted = found.as_ref().is_some_and(|found| found.is_interrupted);
+        let mut run = TaskRun::adopted(wanted, saved.status.state, found.map(|it| (it.prepared, it.state)));
         if saved.dns_client.is_none() {
             // A task gets its `dns_client` address when it is attached to its networks. This task has no such address,
             // so mark it as detached. The agent will attach it later.
@@ -55,11 +56,9 @@ impl Agent {
         }
         let container = &saved.task.spec.container;
         run.until_exit = container.label_values().until_exit;
-        // A reboot removes the network namespace. The exit status then does not show that the program had finished,
-        // because many servers exit with status 0 on SIGTERM.
-        run.host_shutdown = run.until_exit
-            && run.process != Process::None
-            && run.prepared.as_ref().is_none_or(|prepared| !prepared.netns.exists());
+        run.interrupted = is_interrupted && (run.until_exit || saved.task.job_iteration.is_some());
+        run.is_lost |= run.process.has_ended() && run.prepared.as_ref().is_some_and(|it| !it.netns.exists());
+        run.restarts = saved.status.restarts();
         let has_contents = !container.secrets.is_empty() || !container.configs.is_empty();
         if has_contents && run.process == Process::None && !is_final(run.state) {
             // Prepare the task again after the managers have resent its secrets and configs. Secrets and configs are

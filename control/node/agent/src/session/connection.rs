@@ -146,8 +146,8 @@ impl<'a> Connection<'a> {
                     let describer = self.keeper.settings.describer.clone();
                     self.refresh.spawn_blocking_on(move || describer.describe(), &priority::normal());
                 }
-                Ok(()) = addresses.changed() => send(&to, self.hello(None)).await?,
-                Ok(()) = volumes.changed() => send(&to, self.hello(None)).await?,
+                Ok(()) = addresses.changed() => send(&to, agent_message::Kind::Hello(self.hello())).await?,
+                Ok(()) = volumes.changed() => send(&to, agent_message::Kind::Hello(self.hello())).await?,
                 _ = timers.ports.tick(), if self.refresh.is_empty() => self.scan_ports(),
             }
         }
@@ -173,9 +173,11 @@ impl<'a> Connection<'a> {
             .max_encoding_message_size(MESSAGE_MAX);
         self.described = describe_node(self.keeper.settings.describer.clone()).await;
         let held = self.keeper.digest_client.digest().await;
-        let held = self.keeper.cursor.open(held);
+        let tasks = self.keeper.digest_client.tasks().await;
+        let tasks = (held.is_some() || !tasks.is_empty()).then(|| envelope::seal(&tasks));
+        let held = self.keeper.cursor.open(held).map(digest_to_proto);
         let (to, queue) = mpsc::channel(16);
-        send(&to, self.hello(held)).await?;
+        send(&to, agent_message::Kind::Hello(Hello { held, tasks, ..self.hello() })).await?;
         let answered = timeout(SESSION_TIMEOUT, client.session(ReceiverStream::new(queue))).await;
         let silent = |_| SessionError::Silent { after: SESSION_TIMEOUT };
         let answered = answered.map_err(silent)?;
@@ -203,16 +205,17 @@ impl<'a> Connection<'a> {
         }
     }
 
-    fn hello(&self, held: Option<AssignmentDigest>) -> agent_message::Kind {
+    fn hello(&self) -> Hello {
         let addresses = *self.keeper.settings.addresses.borrow();
         let volumes = self.keeper.settings.describer.volumes.borrow().clone();
         let description = NodeDescription { volumes, ..self.described.clone() };
-        agent_message::Kind::Hello(Hello {
+        Hello {
             description: Some(envelope::seal(&description)),
             advertise_addr: addresses.advertise.to_string(),
             data_path_addr: addresses.data_path.to_string(),
-            held: held.map(digest_to_proto),
-        })
+            held: None,
+            tasks: None,
+        }
     }
 
     /// Sends the node description `node` to the manager if it differs from the last description sent.
@@ -225,7 +228,7 @@ impl<'a> Connection<'a> {
             return Ok(());
         }
         self.described = node;
-        send(to, self.hello(None)).await
+        send(to, agent_message::Kind::Hello(self.hello())).await
     }
 
     fn scan_ports(&mut self) {

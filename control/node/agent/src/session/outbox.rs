@@ -36,6 +36,9 @@ struct Statuses {
     unsent: BTreeSet<TaskId>,
     /// Recent health check results. They are shown when a container is inspected, but are not part of status reports.
     health_logs: BTreeMap<TaskId, HealthLog>,
+    /// Number of sessions that have begun.
+    sessions: u64,
+    is_session_open: bool,
     /// Number of the last report sent in this session.
     last_sent: u64,
     /// Sequence number of the last report that the manager has acknowledged. That report and all earlier ones are
@@ -82,6 +85,8 @@ pub type Report = (u64, Vec<(TaskId, TaskStatus)>);
 
 impl Statuses {
     fn begin_session(&mut self) {
+        self.sessions += 1;
+        self.is_session_open = true;
         self.unsent = self.last.keys().copied().collect();
         (self.last_sent, self.acknowledged) = (0, 0);
         self.applied = None;
@@ -234,6 +239,21 @@ impl Outbox {
     pub fn begin_session(&self) {
         self.with(Statuses::begin_session);
         self.inner.changed.notify_one();
+    }
+
+    /// Records that the session has ended, and returns whether one was open.
+    pub fn end_session(&self) -> bool {
+        self.with(|statuses| std::mem::take(&mut statuses.is_session_open))
+    }
+
+    /// Returns a number that identifies the current period without a session, or `None` during a session.
+    pub fn outage(&self) -> Option<u64> {
+        self.with(|statuses| (!statuses.is_session_open).then_some(statuses.sessions))
+    }
+
+    /// Replaces a task's final status with `status`, unless a session has begun since `outage`. Returns whether it did.
+    pub fn retract(&self, task: TaskId, status: TaskStatus, outage: u64) -> bool {
+        self.with(|statuses| (statuses.sessions == outage).then(|| statuses.put(task, status)).is_some())
     }
 
     /// Takes the unsent task statuses as the next report. Returns `None` if there are none.

@@ -5,9 +5,9 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::assignment::AssignmentSet;
+use mesh_core::assignment::{AssignmentSet, HeldTask};
 use mesh_core::name::is_sandbox;
-use mesh_core::object::{Health, Task, TaskCause, TaskDeparture, TaskState, TaskStatus};
+use mesh_core::object::{ContainerStatus, Health, Task, TaskCause, TaskDeparture, TaskState, TaskStatus};
 use mesh_core::time::Timestamp;
 use mesh_policy::Policy;
 use mesh_route::Routing;
@@ -56,6 +56,17 @@ impl Shortage {
     }
 }
 
+/// The circumstances in which a task has ended.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Ending {
+    /// The task's last state before its end.
+    pub reached: TaskState,
+    /// The end of the restart delay.
+    pub restart_at: Instant,
+    /// The value of [`Outbox::outage`](crate::session::outbox::Outbox::outage) before the end was queued as a report.
+    pub outage: Option<u64>,
+}
+
 /// A task, its observed state, and its last reported status.
 pub(crate) struct ManagedTask {
     pub task: Task,
@@ -94,6 +105,10 @@ pub(crate) struct ManagedTask {
     /// Channel that reports whether the task started successfully. It is set only for node-local tasks (see
     /// [`Self::is_local`]).
     pub started: Option<oneshot::Sender<Result<(), Failure>>>,
+    /// The circumstances of the task's end, if the node may restart the task without a manager.
+    pub ending: Option<Ending>,
+    /// The state that the task had reached before it was last restarted. Its reports never go below that state.
+    pub floor: TaskState,
 }
 
 impl Drop for ManagedTask {
@@ -108,7 +123,10 @@ impl ManagedTask {
     pub fn new(saved: SavedTask, mut run: TaskRun) -> Self {
         let SavedTask { task, status, dns_client, drains_until, last_policy } = saved;
         if let Some(container) = status.container.as_ref().filter(|_| run.prepared.is_some()) {
-            run.health = container.health;
+            // A task that is being restarted reports `Starting` even without a health check.
+            if container.health != Health::Starting || run.health == Health::Starting {
+                run.health = container.health;
+            }
             run.listening = Listening { ports: container.listening.clone(), startup: container.startup };
             run.health_error.clone_from(&status.err);
         }
@@ -132,6 +150,8 @@ impl ManagedTask {
             shortage: None,
             stop_requested: CancellationToken::new(),
             started: None,
+            ending: None,
+            floor: TaskState::New,
         }
     }
 
@@ -159,7 +179,7 @@ impl ManagedTask {
     pub fn sync_health_status(&mut self) -> bool {
         let unreported = std::mem::take(&mut self.health_unreported);
         if unreported {
-            self.status.container = self.run.container();
+            self.status.container = self.container();
             self.status.err.clone_from(&self.run.health_error);
             self.status.cause = None;
         }
@@ -227,16 +247,35 @@ impl ManagedTask {
         (left.min(self.drain), ends)
     }
 
+    /// Returns the container status to report. While a task is being restarted, the managers still list it as running,
+    /// so only its health can keep it out of the load balancers.
+    fn container(&self) -> Option<ContainerStatus> {
+        let container = self.run.container();
+        if self.run.restarts == 0 {
+            return container;
+        }
+        let container = container
+            .unwrap_or(ContainerStatus { restarts: self.run.restarts, ..ContainerStatus::default() });
+        let health = if self.run.state < self.floor { Health::Starting } else { container.health };
+        Some(ContainerStatus { health, ..container })
+    }
+
+    /// Returns the task's summary for a new session, unless the task has been told to stop.
+    pub fn held(&self) -> Option<HeldTask> {
+        (self.run.wanted < Wanted::Stopped && !self.is_local())
+            .then(|| HeldTask::new(&self.task, &self.status))
+    }
+
     pub fn report(&mut self, report: Report) {
         self.health_unreported = false;
         self.run.state = report.state;
         self.status = TaskStatus {
-            state: report.state,
+            state: report.state.max(self.floor),
             timestamp: now(),
             message: report.message.to_owned(),
             err: report.err,
             cause: report.cause,
-            container: self.run.container(),
+            container: self.container(),
         };
         if let Some(started) = self.started.take_if(|_| report.state >= TaskState::Running) {
             let failure = Failure { error: self.status.err.clone(), origin: Origin::Node };

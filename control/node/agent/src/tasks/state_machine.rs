@@ -3,10 +3,9 @@
 //!
 //! Invariants:
 //!
-//! - A task's state only moves forward.
+//! - A task's state only moves forward. A restart without a manager (`agent/local_restart.rs`) replaces the whole [`TaskRun`].
 //! - The process starts only after the task is attached to the node's network.
 //! - In a graceful shutdown, the task is removed from every node's load balancers and drained before it is signalled.
-//! - A task that has run is never started again.
 //! - A task with a health check becomes `Running` only after the check has passed.
 //! - A replacement without a health check becomes `Running` only when its [`Startup`] awaits no required port.
 
@@ -22,6 +21,9 @@ pub const KILLED: i32 = 137;
 
 /// Status message of a task that was stopped because its host shut down.
 pub const HOST_SHUTDOWN: &str = "host shutdown";
+
+/// Error of a task that has disappeared together with its network namespace.
+pub const LOST: &str = "the task was lost, probably because its node lost power or was reset";
 
 /// A task's desired state, reduced to the cases that the agent distinguishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -176,11 +178,16 @@ pub struct TaskRun {
     pub failure: Option<Failure>,
     /// Whether the task has been removed from the runtime.
     pub removed: bool,
-    /// Whether the task is being stopped because the host is shutting down, or was ended by a reboot.
+    /// Whether the task is being stopped because the host is shutting down.
     pub host_shutdown: bool,
+    /// Whether the task was found ended and without its network namespace, as after a reboot. Its exit status then means
+    /// nothing, because many programs exit with status 0 on SIGTERM.
+    pub is_lost: bool,
+    /// Number of restarts without a manager.
+    pub restarts: u32,
     /// Whether the task has the label [`UNTIL_EXIT`](mesh_core::label::UNTIL_EXIT).
     pub until_exit: bool,
-    /// Whether the Docker Engine has stopped a job or a task with `until_exit`, for example in its own restart.
+    /// Whether the Docker Engine or the restore of a volume has stopped a job or a task with `until_exit`.
     pub interrupted: bool,
 }
 
@@ -233,6 +240,8 @@ impl TaskRun {
             failure: None,
             removed: false,
             host_shutdown: false,
+            is_lost: false,
+            restarts: 0,
             until_exit: false,
             interrupted: false,
         }
@@ -267,6 +276,7 @@ impl TaskRun {
         } else if started {
             run.process = Process::Exited { code: KILLED };
             run.removed = true;
+            run.is_lost = true;
         }
         run
     }
@@ -330,6 +340,7 @@ impl TaskRun {
             local_data: *local_data,
             listening: self.listening.ports.clone(),
             startup: self.listening.startup,
+            restarts: self.restarts,
         })
     }
 }
@@ -440,13 +451,25 @@ fn ended(run: &TaskRun, code: i32) -> Step {
     if run.host_shutdown {
         return report_state(TaskState::Shutdown, HOST_SHUTDOWN);
     }
+    if run.is_lost {
+        let state = if run.until_exit { TaskState::Shutdown } else { TaskState::Failed };
+        return Step::Report(Report {
+            state,
+            message: "lost",
+            err: LOST.to_owned(),
+            cause: Some(TaskCause::Exited),
+        });
+    }
     if let Some(error) = run.eviction.as_ref().filter(|_| code == KILLED) {
         let state = if run.until_exit { TaskState::Shutdown } else { TaskState::Failed };
         return report(state, "started", error.clone());
     }
     let err = match (code, run.defect()) {
         (_, None) if run.interrupted => {
-            return report_state(TaskState::Shutdown, "stopped by the Docker Engine");
+            return report_state(
+                TaskState::Shutdown,
+                "stopped by the Docker Engine or for the restore of a volume",
+            );
         }
         (0, None) => return report_state(TaskState::Complete, "finished"),
         (0, Some(why)) => format!("task: {why}"),

@@ -49,5 +49,6 @@ pub fn task(id: TaskId, service_name: &str, spec: TaskSpec, state: TaskState) ->
         stamps: [].into(),
         inherited: None,
         succession: None,
+        restart_labels: mesh_core::object::RestartLabels::default(),
     })
 }

@@ -49,15 +49,20 @@ async fn on_exit(inner: &Weak<Inner>, task: TaskId, entry: &Weak<TaskEntry>) {
         inner.tasks.publish(RuntimeEvent::Gone { task }).await;
         query.await
     };
-    // Many servers exit with status 0 on SIGTERM, so the status does not show that the program has finished its work.
-    if (code == 0 || entry.record.launch.labels.contains_key(UNTIL_EXIT))
-        && !inner.engine.has_exited_by_itself(entry.container()).await.unwrap_or(true)
-    {
-        inner.tasks.publish(RuntimeEvent::Interrupted { task }).await;
-    }
+    detect_interruption(&inner, &entry, code).await;
     let state =
         if code == EXIT_KILLED { inner.engine.state(entry.container()).await.ok().flatten() } else { None };
     inner.tasks.set_exited(&entry, code, state.is_some_and(|state| state.oom_killed == Some(true))).await;
+}
+
+/// Marks a task that has exited with `code` as interrupted, unless the engine shows that it has exited by itself. Many
+/// programs exit with status 0 on SIGTERM, so the status does not show that they have finished their work.
+pub async fn detect_interruption(inner: &Inner, entry: &TaskEntry, code: i32) {
+    if (code == 0 || entry.record.launch.labels.contains_key(UNTIL_EXIT))
+        && !inner.engine.has_exited_by_itself(entry.container()).await.unwrap_or(code != 0)
+    {
+        inner.tasks.set_interrupted(entry).await;
+    }
 }
 
 /// Returns the exit status of a task whose main process has exited, or `EXIT_KILLED` if the engine does not report one.

@@ -94,24 +94,22 @@ impl LogWriter {
             return Ok(());
         }
         let length = u64::try_from(lines.len()).unwrap_or(u64::MAX);
+        // A task that its node has restarted continues its log.
+        if self.file.is_none() {
+            self.written = fs::metadata(&self.path).map_or(0, |metadata| metadata.len());
+        }
         if self.written > 0 && self.written.saturating_add(length) > self.part_max {
             self.file = None;
             fs::rename(&self.path, &self.older)?;
+            self.written = 0;
         }
         let file = match &mut self.file {
             Some(file) => file,
-            none => {
-                self.written = 0;
-                none.insert(create(&self.path)?)
-            }
+            none => none.insert(OpenOptions::new().create(true).append(true).mode(0o600).open(&self.path)?),
         };
         self.written = self.written.saturating_add(length);
         file.write_all(lines)
     }
-}
-
-fn create(path: &PathBuf) -> io::Result<File> {
-    OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(path)
 }
 
 #[cfg(test)]

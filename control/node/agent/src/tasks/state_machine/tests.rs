@@ -365,7 +365,17 @@ fn recovered_task_resumes_from_state_reported_by_runtime() {
             found(RunState::Exited { code: 3 }),
             report_failure(TaskCause::Exited, "task: non-zero exit (3)"),
         ),
-        ("vanished", Running, None, report_failure(TaskCause::Exited, "task: non-zero exit (137)")),
+        (
+            "vanished",
+            Running,
+            None,
+            Step::Report(Report {
+                state: Failed,
+                message: "lost",
+                err: LOST.to_owned(),
+                cause: Some(TaskCause::Exited),
+            }),
+        ),
         (
             "vanished while starting",
             Starting,

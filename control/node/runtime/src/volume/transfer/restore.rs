@@ -132,6 +132,7 @@ impl NamedVolume {
         // Stop all tasks even after an error.
         let mut outcome = self.run(persist).await;
         for task in self.users(volume).await? {
+            self.runtime.announce_interruption(&task.launch.id).await;
             let result = self.runtime.stop(&task.launch.id).await;
             outcome = outcome.and(result.map(drop));
             restored.stopped.push(task.launch.name);
