@@ -98,6 +98,8 @@ part namespaces long run_tests '' 'binary(dataplane)'
 
 lab_part busy-cpu '' busy_cpu::
 lab_part failover '' failover:: linearizability:: lost_nodes:: manager_outage:: sessions::
+lab_part control-plane-faults '' control_plane_faults::
+lab_part clustered-software clients clustered_software::
 lab_part membership '' walk::
 tmpfs=false lab_part disks '' backup:: disks:: recovery:: state_files::
 tmpfs=false lab_part volumes '' volume

@@ -57,6 +57,10 @@ type Notified = Arc<Mutex<BTreeSet<u64>>>;
 pub struct Shop {
     pub lab: Lab,
     notified: Notified,
+    /// The nodes that receive the orders.
+    entrances: Vec<u8>,
+    /// Number of clients that place orders.
+    clients: u32,
 }
 
 /// Starts a webhook server on the lab's client host, outside the cluster. The shop's worker service calls the webhook
@@ -101,7 +105,7 @@ impl Shop {
     /// shop.
     fn open(lab: Lab, commands: &[String]) -> Self {
         let notified = listen(&lab);
-        let shop = Self { lab, notified };
+        let shop = Self { lab, notified, entrances: (1..=NODES).collect(), clients: CLIENTS };
         for command in commands {
             shop.run(command);
         }
@@ -116,6 +120,24 @@ impl Shop {
         Self::open(lab, &commands[deployment(&commands)])
     }
 
+    /// Deploys the example stack on the two workers of `lab`, which also receive a light load. The managers have no tasks,
+    /// but would accept some.
+    pub fn on_workers(lab: Lab, managers: u8) -> Self {
+        let set = |lab: &Lab, availability| {
+            (1..=managers).for_each(|node| {
+                drop(lab.must(&format!("node update --availability {availability} n{node}")))
+            });
+        };
+        set(&lab, "pause");
+        let database = format!("data=yes n{}", managers + 1);
+        let commands: Vec<_> =
+            documented_commands().iter().map(|it| it.replace("data=yes n1", &database)).collect();
+        let mut shop = Self::open(lab, &commands[deployment(&commands)]);
+        set(&shop.lab, "active");
+        (shop.entrances, shop.clients) = (vec![managers + 1, managers + 2], 2);
+        shop
+    }
+
     /// Runs `command` in a shell, asserts that it succeeds, and returns its standard error.
     pub fn run(&self, command: &str) -> String {
         let begun = Instant::now();
@@ -127,7 +149,7 @@ impl Shop {
 
     /// Sends `POST /orders` requests to the nodes in round-robin order until `stop` is set.
     pub fn order(&self, client: u32, stop: &AtomicBool) -> Load {
-        let ports: Vec<SocketAddrV4> = (1..=NODES).map(|node| on(node, PORT)).collect();
+        let ports: Vec<SocketAddrV4> = self.entrances.iter().map(|node| on(*node, PORT)).collect();
         self.lab.client(|| {
             paced(RATE / CLIENTS, stop, |turn| {
                 let (to, started) = (ports[turn % ports.len()], Instant::now());
@@ -143,7 +165,7 @@ impl Shop {
         thread::scope(|scope| {
             let stop_guard = StopOnDrop(ended);
             let loads: Vec<_> =
-                (0..CLIENTS).map(|client| scope.spawn(move || self.order(client, ended))).collect();
+                (0..self.clients).map(|client| scope.spawn(move || self.order(client, ended))).collect();
             work();
             drop(stop_guard);
             loads.into_iter().map(|load| load.join().unwrap()).collect()
