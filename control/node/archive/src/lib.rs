@@ -7,6 +7,7 @@
 //! - All paths are resolved inside a [`Root`], which symlinks cannot escape.
 //! - A symlink in the last path component is not followed, unless it must name a directory, as in `link/`.
 //! - Only regular files, directories and links are copied. Devices, FIFOs and sockets are skipped.
+//! - The depth of a tree costs neither stack nor file descriptors, and paths may exceed the kernel's `PATH_MAX`.
 //!
 //! The [`tree`] module measures and removes untrusted directory trees that tasks have written. The [`volume`] module
 //! makes exact copies of such trees.
@@ -37,16 +38,35 @@ mod root;
 pub mod tree;
 mod unpack;
 pub mod volume;
+mod walk;
+
+use std::io;
+use std::path::Path;
 
 pub use self::pack::pack;
 pub use self::pax::pax_records;
 pub use self::root::{FileInfo, Root, open_confined};
 pub use self::unpack::{Ownership, Unpack};
 
-/// Maximum directory depth when packing or unpacking. Each level holds a file descriptor open.
-const DEPTH_MAX: usize = 400;
+/// Maximum length of a path in a copy, in bytes. Every entry of an archive repeats its whole path, so the size of a
+/// copy grows with the square of the tree's depth.
+const PATH_LENGTH_MAX: usize = 32 << 10;
 
-/// Prefixes an error's message with `path`, keeping its kind.
-fn with_path(path: &std::path::Path, error: &std::io::Error) -> std::io::Error {
-    std::io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+/// Maximum number of characters of a path in an error message.
+const SHOWN_MAX: usize = 300;
+
+/// Fails if `path` is longer than [`PATH_LENGTH_MAX`].
+fn check_length(path: &Path) -> io::Result<()> {
+    if path.as_os_str().len() <= PATH_LENGTH_MAX {
+        return Ok(());
+    }
+    let reason = format!("the path is longer than {PATH_LENGTH_MAX} bytes; move or remove the directory");
+    Err(io::Error::new(io::ErrorKind::InvalidInput, reason))
+}
+
+/// Prefixes an error's message with `path`, keeping its kind. Truncates a long path.
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
+    let path = path.to_string_lossy();
+    let rest = if path.chars().nth(SHOWN_MAX).is_some() { "..." } else { "" };
+    io::Error::new(error.kind(), format!("{path:.SHOWN_MAX$}{rest}: {error}"))
 }

@@ -7,12 +7,12 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, fstat, openat, readlinkat, statat};
-use rustix::io::Errno;
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, Stat, fstat, openat, readlinkat, statat};
 use tar::{Builder, EntryType, Header};
 
 use crate::root::{is_directory_path, is_on_pseudo_filesystem};
-use crate::{DEPTH_MAX, Root, with_path};
+use crate::walk::{Descent, is_gone, names, walk};
+use crate::{Root, check_length, with_path};
 
 /// Size of the output buffer in bytes.
 const BUFFER_SIZE: usize = 64 << 10;
@@ -20,21 +20,25 @@ const BUFFER_SIZE: usize = 64 << 10;
 /// Writes the file, symlink or directory tree at `path` to `to` as a tar archive.
 ///
 /// `name` is the name of the top-level entry. It defaults to the last component of `path`, or to `.` if `path` ends in
-/// `/.`. Memory use and the number of open files are bounded regardless of the tree's size.
+/// `/.`. Only the names of the directories that remain to be packed are held in memory.
 ///
-/// Fails on I/O errors, if `path` is a special file or is inside a kernel pseudo-filesystem, or if the tree is too
-/// deep. The mount point of a pseudo-filesystem is packed as an empty directory.
+/// Fails on I/O errors, if `path` is a special file or is inside a kernel pseudo-filesystem, or if a path in the
+/// tree is too long. The mount point of a pseudo-filesystem is packed as an empty directory.
 pub fn pack(root: &Root, path: &Path, name: Option<&OsStr>, to: impl Write) -> io::Result<()> {
     let mut packer = Packer(Builder::new(BufWriter::with_capacity(BUFFER_SIZE, to)));
     let own = if path.as_os_str().as_bytes().ends_with(b"/.") { None } else { path.file_name() };
     let name = PathBuf::from(name.or(own).unwrap_or(OsStr::new(".")));
     match path.file_name().filter(|_| !is_directory_path(path)) {
-        None => packer.directory(&root.directory(path)?, &name, 0)?,
+        None => packer.tree(&root.directory(path)?, &name)?,
         Some(file) => {
             let parent = root.directory(path.parent().unwrap_or(Path::new("/")))?;
-            if !packer.add(&parent, file, &name, 0)? {
-                let reason = "not a regular file, directory or symbolic link";
-                return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
+            match packer.add(&parent, file, &name)? {
+                FileType::Directory => packer.tree(&open(&parent, file, OFlags::DIRECTORY)?, &name)?,
+                FileType::RegularFile | FileType::Symlink => {}
+                _ => {
+                    let reason = "not a regular file, directory or symbolic link";
+                    return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
+                }
             }
         }
     }
@@ -44,59 +48,51 @@ pub fn pack(root: &Root, path: &Path, name: Option<&OsStr>, to: impl Write) -> i
 struct Packer<W: Write>(Builder<W>);
 
 impl<W: Write> Packer<W> {
-    /// Appends the entry `file` of the directory `parent` to the archive as `name`. Returns `false` if it is a special
-    /// file, which is skipped.
-    fn add(&mut self, parent: &OwnedFd, file: &OsStr, name: &Path, depth: usize) -> io::Result<bool> {
+    /// Appends the entry `file` of the directory `parent` to the archive as `name`, if it is a regular file or a
+    /// symlink. Returns the entry's type.
+    fn add(&mut self, parent: &OwnedFd, file: &OsStr, name: &Path) -> io::Result<FileType> {
+        check_length(name).map_err(|error| with_path(name, &error))?;
         let found = statat(parent, file, AtFlags::SYMLINK_NOFOLLOW)?;
-        // The file may have been replaced since the `statat` call. These flags ensure that opening it does not follow a
-        // symlink, block on a FIFO or acquire a controlling terminal.
-        let open = |flags| {
-            let safe_flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-            openat(parent, file, flags | safe_flags, Mode::empty())
-        };
-        match FileType::from_raw_mode(found.st_mode) {
-            FileType::Directory => {
-                self.directory(&open(OFlags::RDONLY | OFlags::DIRECTORY)?, name, depth + 1)?;
-            }
-            FileType::RegularFile => return self.file(open(OFlags::RDONLY)?.into(), name),
-            FileType::Symlink => {
-                let target = readlinkat(parent, file, Vec::new())?;
-                let target = PathBuf::from(std::ffi::OsString::from_vec(target.into_bytes()));
-                self.0.append_link(&mut header(&found, EntryType::Symlink), name, target)?;
-            }
-            _ => return Ok(false),
+        let kind = FileType::from_raw_mode(found.st_mode);
+        if kind == FileType::RegularFile && !self.file(open(parent, file, OFlags::empty())?.into(), name)? {
+            return Ok(FileType::Unknown);
         }
-        Ok(true)
+        if kind == FileType::Symlink {
+            let target = readlinkat(parent, file, Vec::new())?;
+            let target = PathBuf::from(std::ffi::OsString::from_vec(target.into_bytes()));
+            self.0.append_link(&mut header(&found, EntryType::Symlink), name, target)?;
+        }
+        Ok(kind)
     }
 
-    fn directory(&mut self, directory: &OwnedFd, name: &Path, depth: usize) -> io::Result<()> {
-        if depth > DEPTH_MAX {
-            let reason = format!("{}: more than {DEPTH_MAX} directories deep", name.display());
-            return Err(io::Error::other(reason));
-        }
+    /// Appends the directory `top` and everything below it to the archive as `name`.
+    fn tree(&mut self, top: &OwnedFd, name: &Path) -> io::Result<()> {
+        walk(top, |parent, file, path| {
+            let name = inside(name, path);
+            let packed = open(parent, file, OFlags::DIRECTORY).and_then(|it| self.directory(it, &name));
+            unless_gone(packed, &name)
+        })
+    }
+
+    /// Appends a directory and its files. Returns its subdirectories, which remain to be appended.
+    fn directory(&mut self, directory: OwnedFd, name: &Path) -> io::Result<Descent> {
         // `join("")` appends the trailing slash that tar uses in the names of directories.
         self.0.append_data(
-            &mut header(&fstat(directory)?, EntryType::Directory),
+            &mut header(&fstat(&directory)?, EntryType::Directory),
             name.join(""),
             io::empty(),
         )?;
-        if is_on_pseudo_filesystem(directory)? {
-            return Ok(());
-        }
-        for entry in Dir::read_from(directory)? {
-            let entry = entry?;
-            let file = OsStr::from_bytes(entry.file_name().to_bytes());
-            if matches!(file.as_bytes(), b"." | b"..") {
-                continue;
-            }
-            let inside = if name == Path::new(".") { PathBuf::from(file) } else { name.join(file) };
-            match self.add(directory, file, &inside, depth) {
-                Err(error) if is_gone(&error) => {}
-                Err(error) if error.raw_os_error().is_some() => return Err(with_path(&inside, &error)),
-                other => drop(other?),
+        let mut inner = Vec::new();
+        if !is_on_pseudo_filesystem(&directory)? {
+            for file in names(&directory)? {
+                let file = file?;
+                let name = inside(name, Path::new(&file));
+                if unless_gone(self.add(&directory, &file, &name), &name)? == Some(FileType::Directory) {
+                    inner.push(file);
+                }
             }
         }
-        Ok(())
+        Ok((directory, inner))
     }
 
     fn file(&mut self, file: File, name: &Path) -> io::Result<bool> {
@@ -114,10 +110,25 @@ impl<W: Write> Packer<W> {
     }
 }
 
-/// Returns whether `error` indicates that a file was removed or replaced after its directory was listed.
-pub(crate) fn is_gone(error: &io::Error) -> bool {
-    let gone = [Errno::NOENT, Errno::NOTDIR, Errno::LOOP, Errno::NXIO];
-    gone.iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
+/// Opens a file for reading. The file may have been replaced since its type was checked, so this function does not
+/// follow a symlink, block on a FIFO or acquire a controlling terminal.
+fn open(parent: &OwnedFd, file: &OsStr, flags: OFlags) -> io::Result<OwnedFd> {
+    let safe_flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    Ok(openat(parent, file, OFlags::RDONLY | flags | safe_flags, Mode::empty())?)
+}
+
+/// Returns the name in the archive for `path` below the directory `name`.
+fn inside(name: &Path, path: &Path) -> PathBuf {
+    if name == Path::new(".") && !path.as_os_str().is_empty() { path.to_owned() } else { name.join(path) }
+}
+
+/// Returns `None` if the file `name` has disappeared, and adds `name` to other errors of the operating system.
+fn unless_gone<T>(result: io::Result<T>, name: &Path) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if is_gone(&error) => Ok(None),
+        Err(error) if error.raw_os_error().is_some() => Err(with_path(name, &error)),
+        other => other.map(Some),
+    }
 }
 
 fn header(found: &Stat, kind: EntryType) -> Header {

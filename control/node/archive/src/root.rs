@@ -1,7 +1,8 @@
 //! Path resolution that is confined to one directory, using `openat2` with `RESOLVE_IN_ROOT`.
 
+use std::ffi::OsStr;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
@@ -12,6 +13,9 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of attempts to open a path. openat2(2) fails with `EAGAIN` if a rename races with the lookup.
 const ATTEMPTS: usize = 64;
+
+/// The kernel's limit on the length of a path in bytes, including the final NUL.
+const PATH_MAX: usize = 4096;
 
 /// Maximum number of symlinks to follow in a chain. The kernel has the same limit.
 const LINKS_MAX: usize = 40;
@@ -112,6 +116,8 @@ impl Root {
 
 /// Opens `path` relative to `dir` with openat2(2), with close-on-exec set. `scope` is `IN_ROOT` or `BENEATH`.
 ///
+/// A path that is too long for the kernel is opened in parts. A symlink in a later part cannot lead out of that part.
+///
 /// Fails on magic links such as `/proc/PID/fd/N`, because they can point outside `dir`.
 pub fn open_confined(
     dir: impl AsFd,
@@ -119,9 +125,27 @@ pub fn open_confined(
     flags: OFlags,
     scope: ResolveFlags,
 ) -> Result<OwnedFd, Errno> {
-    let scope = scope | ResolveFlags::NO_MAGICLINKS;
+    let (mut rest, mut scope, mut reached) = (path.as_os_str().as_bytes(), scope, None::<OwnedFd>);
+    loop {
+        let from = reached.as_ref().map_or(dir.as_fd(), AsFd::as_fd);
+        let Some(part) = rest.get(..PATH_MAX) else { return open_short(from, rest, flags, scope) };
+        let end =
+            part.iter().rposition(|byte| *byte == b'/').filter(|end| *end > 0).ok_or(Errno::NAMETOOLONG)?;
+        reached = Some(open_short(from, &rest[..end], OFlags::PATH | OFlags::DIRECTORY, scope)?);
+        rest = rest[end..].iter().position(|byte| *byte != b'/').map_or(b".", |start| &rest[end + start..]);
+        scope = scope.difference(ResolveFlags::IN_ROOT) | ResolveFlags::BENEATH;
+    }
+}
+
+fn open_short(
+    dir: BorrowedFd<'_>,
+    path: &[u8],
+    flags: OFlags,
+    scope: ResolveFlags,
+) -> Result<OwnedFd, Errno> {
+    let (path, scope) = (OsStr::from_bytes(path), scope | ResolveFlags::NO_MAGICLINKS);
     let mut attempts =
-        (0..ATTEMPTS).map(|_| openat2(&dir, path, flags | OFlags::CLOEXEC, Mode::empty(), scope));
+        (0..ATTEMPTS).map(|_| openat2(dir, path, flags | OFlags::CLOEXEC, Mode::empty(), scope));
     attempts.find(|result| !matches!(result, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN))
 }
 

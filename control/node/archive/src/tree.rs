@@ -6,13 +6,15 @@ use std::ffi::CStr;
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, CWD, Dir, Mode, OFlags, RenameFlags, ResolveFlags, openat, openat2, renameat_with, unlinkat,
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, RenameFlags, ResolveFlags, Stat, openat, openat2,
+    renameat_with, statat, unlinkat,
 };
 use rustix::io::Errno;
+
+use crate::walk::{names, walk};
 
 /// Maximum recursion depth during removal. Each level holds a directory open.
 const DEPTH_MAX: usize = 16;
@@ -102,7 +104,7 @@ pub fn unescape_mount_point(field: &str) -> PathBuf {
 /// Returns the disk space that the files under `dir` occupy, in bytes. Entries that cannot be read are skipped.
 pub fn disk_usage(dir: &Path) -> u64 {
     let mut bytes = 0;
-    walk(dir, |found| bytes += if found.is_dir() { 0 } else { found.blocks() * 512 });
+    measure(dir, |found| bytes += if is_directory(found) { 0 } else { allocated(found) });
     bytes
 }
 
@@ -116,25 +118,38 @@ pub struct Footprint {
 /// Measures the tree under `dir`. Unlike [`disk_usage`], it counts directories, and counts hard links only once.
 pub fn footprint(dir: &Path) -> Footprint {
     let (mut total, mut linked) = (Footprint::default(), HashSet::new());
-    walk(dir, |found| {
-        if found.is_dir() || found.nlink() == 1 || linked.insert(found.ino()) {
-            total.bytes += found.blocks() * 512;
+    measure(dir, |found| {
+        if is_directory(found) || found.st_nlink == 1 || linked.insert(found.st_ino) {
+            total.bytes += allocated(found);
             total.inodes += 1;
         }
     });
     total
 }
 
+fn is_directory(found: &Stat) -> bool {
+    FileType::from_raw_mode(found.st_mode) == FileType::Directory
+}
+
+/// Returns the disk space of a file in bytes.
+fn allocated(found: &Stat) -> u64 {
+    u64::try_from(found.st_blocks).unwrap_or(0) * 512
+}
+
 /// Calls `visit` for each entry under `dir` that can be read.
-fn walk(dir: &Path, mut visit: impl FnMut(&fs::Metadata)) {
-    let mut left = vec![dir.to_owned()];
-    while let Some(dir) = left.pop() {
-        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            let Ok(found) = entry.metadata() else { continue };
-            left.extend(found.is_dir().then(|| entry.path()));
+fn measure(dir: &Path, mut visit: impl FnMut(&Stat)) {
+    let Ok(top) = openat(CWD, dir, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()) else { return };
+    // If the walk fails, the entries that it has visited still count.
+    let _ = walk(&top, |parent, name, _| {
+        let Ok(directory) = openat(parent, name, DIRECTORY, Mode::empty()) else { return Ok(None) };
+        let mut inner = Vec::new();
+        for name in names(&directory).into_iter().flatten().map_while(Result::ok) {
+            let Ok(found) = statat(&directory, &name, AtFlags::SYMLINK_NOFOLLOW) else { continue };
             visit(&found);
+            inner.extend(is_directory(&found).then_some(name));
         }
-    }
+        Ok(Some((directory, inner)))
+    });
 }
 
 #[cfg(test)]
@@ -157,6 +172,7 @@ mod tests {
         }
         drop(deepest);
         assert_eq!(disk_usage(&tree), disk_usage(&outside));
+        assert_eq!(footprint(&tree).inodes, 30_003);
         remove(&tree).expect("removed");
         assert!(!tree.exists() && outside.join("file").exists());
     }

@@ -14,7 +14,8 @@ use rustix::fs::{
 use rustix::io::Errno;
 use tar::{Archive, Entry, EntryType, Header};
 
-use crate::{DEPTH_MAX, Root, with_path};
+use crate::walk::{Identity, identity};
+use crate::{Root, check_length, with_path};
 
 /// The owner to assign to extracted files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,8 +48,8 @@ impl Unpack<'_> {
     /// Fails on I/O errors, if a path contains `..`, or if a directory would replace a non-directory or vice versa.
     pub fn run(&self, archive: impl Read) -> io::Result<()> {
         let directory = self.root.directory(self.directory)?;
-        let base = OpenDirectory { path: PathBuf::new(), directory, pending_attributes: None };
-        let mut unpacker = Unpacker { settings: self, open: vec![base] };
+        let mut unpacker =
+            Unpacker { settings: self, path: PathBuf::new(), parent: directory, levels: Vec::new() };
         for entry in Archive::new(archive).entries()? {
             let mut entry = entry?;
             let path = entry.path()?.into_owned();
@@ -71,24 +72,27 @@ impl Unpack<'_> {
                 _ => {}
             }
         }
+        check_length(&clean)?;
         let name = clean.file_name().map(OsStr::to_owned);
         clean.pop();
         Ok(name.map(|name| (clean, name)))
     }
-}
 
-/// An open directory on the path to the entry that is being extracted. The directory's attributes are applied after its
-/// contents are written, because its mode may be read-only.
-struct OpenDirectory {
-    path: PathBuf,
-    directory: OwnedFd,
-    pending_attributes: Option<Attributes>,
+    /// Opens the directory `path` below the destination directory.
+    fn open(&self, path: &Path) -> io::Result<OwnedFd> {
+        self.root.directory(&self.directory.join(path))
+    }
 }
 
 struct Unpacker<'a> {
     settings: &'a Unpack<'a>,
-    /// The stack of open directories, starting with the destination directory.
-    open: Vec<OpenDirectory>,
+    /// The path of the current directory below the destination directory.
+    path: PathBuf,
+    /// The current directory, which receives the next entry.
+    parent: OwnedFd,
+    /// One element for each component of `path`. A directory that an entry has created gets its attributes after its
+    /// contents are written, because its mode may be read-only.
+    levels: Vec<Option<(Identity, Attributes)>>,
 }
 
 impl Unpacker<'_> {
@@ -98,21 +102,21 @@ impl Unpacker<'_> {
         self.enter(&parent)?;
         let attributes = Attributes::read(entry.header(), self.settings.ownership)?;
         match kind {
-            EntryType::Directory => self.directory(&parent.join(&name), &name, attributes),
+            EntryType::Directory => self.directory(&name, attributes),
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
                 self.remove_existing(&name)?;
                 let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
-                let mut file = File::from(openat(self.parent()?, &name, flags, Mode::RUSR | Mode::WUSR)?);
+                let mut file = File::from(openat(&self.parent, &name, flags, Mode::RUSR | Mode::WUSR)?);
                 io::copy(entry, &mut file)?;
                 attributes.apply(&file)
             }
             EntryType::Symlink => {
                 self.remove_existing(&name)?;
-                symlinkat(link_target(entry)?.as_os_str(), self.parent()?, &name)?;
+                symlinkat(link_target(entry)?.as_os_str(), &self.parent, &name)?;
                 match attributes.owner {
                     Some((uid, gid)) => {
                         let flags = AtFlags::SYMLINK_NOFOLLOW;
-                        Ok(chownat(self.parent()?, &name, Some(uid), Some(gid), flags)?)
+                        Ok(chownat(&self.parent, &name, Some(uid), Some(gid), flags)?)
                     }
                     None => Ok(()),
                 }
@@ -122,50 +126,37 @@ impl Unpacker<'_> {
         }
     }
 
-    /// Opens the directory `path`, and creates it and its parents if they are missing. Afterwards, `path` is at the top
-    /// of the stack of open directories. Directories that do not contain `path` are popped first, and their owner, mode
-    /// and modification time are set then.
+    /// Makes `path` the current directory, and creates it and its parents if they are missing. Sets the owner, mode and
+    /// modification time of the new directories that it leaves.
     fn enter(&mut self, path: &Path) -> io::Result<()> {
-        while let Some(last) = self.open.pop_if(|last| !path.starts_with(&last.path)) {
-            if let Some(attributes) = last.pending_attributes {
-                attributes.apply(&last.directory)?;
+        let common = self.path.components().zip(path.components()).take_while(|(a, b)| a == b).count();
+        while self.levels.len() > common {
+            // A task may have replaced the new directory with a symlink to a directory that must keep its attributes.
+            if let Some((created, attributes)) = self.levels.pop().flatten()
+                && identity(&self.parent)? == created
+            {
+                attributes.apply(&self.parent)?;
             }
+            self.path.pop();
+            self.parent = self.settings.open(&self.path)?;
         }
-        let open_depth = self.open.last().map_or(0, |last| last.path.components().count());
-        for part in path.components().skip(open_depth) {
-            let next = self.open.last().map(|last| last.path.join(part)).unwrap_or_default();
-            let directory = match self.settings.root.directory(&self.settings.directory.join(&next)) {
+        for part in path.components().skip(common) {
+            self.path.push(part);
+            self.parent = match self.settings.open(&self.path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    mkdirat(self.parent()?, part.as_os_str(), Mode::from_raw_mode(0o755))?;
-                    open_new(self.parent()?, part.as_os_str())?
+                    mkdirat(&self.parent, part.as_os_str(), Mode::from_raw_mode(0o755))?;
+                    open_new(&self.parent, part.as_os_str())?
                 }
                 other => other?,
             };
-            self.push(next, directory, None)?;
+            self.levels.push(None);
         }
         Ok(())
-    }
-
-    fn push(
-        &mut self,
-        path: PathBuf,
-        directory: OwnedFd,
-        pending_attributes: Option<Attributes>,
-    ) -> io::Result<()> {
-        if self.open.len() > DEPTH_MAX {
-            return Err(invalid_input("the path is nested too deeply"));
-        }
-        self.open.push(OpenDirectory { path, directory, pending_attributes });
-        Ok(())
-    }
-
-    fn parent(&self) -> io::Result<&OwnedFd> {
-        self.open.last().map(|last| &last.directory).ok_or_else(|| Errno::NOENT.into())
     }
 
     /// Returns the file type of `name` in the current directory, or `None` if it does not exist.
     fn found(&self, name: &OsStr) -> io::Result<Option<FileType>> {
-        match statat(self.parent()?, name, AtFlags::SYMLINK_NOFOLLOW) {
+        match statat(&self.parent, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(found) => Ok(Some(FileType::from_raw_mode(found.st_mode))),
             Err(Errno::NOENT) => Ok(None),
             Err(error) => Err(error.into()),
@@ -176,16 +167,18 @@ impl Unpacker<'_> {
         match self.found(name)? {
             None => Ok(()),
             Some(FileType::Directory) => Err(invalid_input("cannot overwrite directory with non-directory")),
-            Some(_) => Ok(unlinkat(self.parent()?, name, AtFlags::empty())?),
+            Some(_) => Ok(unlinkat(&self.parent, name, AtFlags::empty())?),
         }
     }
 
-    fn directory(&mut self, path: &Path, name: &OsStr, attributes: Attributes) -> io::Result<()> {
+    fn directory(&mut self, name: &OsStr, attributes: Attributes) -> io::Result<()> {
         match self.found(name)? {
             None => {
-                mkdirat(self.parent()?, name, Mode::RWXU)?;
-                let directory = open_new(self.parent()?, name)?;
-                self.push(path.to_owned(), directory, Some(attributes))
+                mkdirat(&self.parent, name, Mode::RWXU)?;
+                self.parent = open_new(&self.parent, name)?;
+                self.path.push(name);
+                self.levels.push(Some((identity(&self.parent)?, attributes)));
+                Ok(())
             }
             Some(FileType::Directory) => Ok(()),
             Some(_) => Err(invalid_input("cannot overwrite non-directory with directory")),
@@ -197,9 +190,9 @@ impl Unpacker<'_> {
         let (from, from_name) = settings
             .split_path(target)?
             .ok_or_else(|| invalid_input("the hard link's target is a directory"))?;
-        let from = settings.root.directory(&settings.directory.join(from))?;
+        let from = settings.open(&from)?;
         self.remove_existing(name)?;
-        Ok(linkat(&from, &from_name, self.parent()?, name, AtFlags::empty())?)
+        Ok(linkat(&from, &from_name, &self.parent, name, AtFlags::empty())?)
     }
 }
 

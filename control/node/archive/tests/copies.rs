@@ -1,6 +1,8 @@
 //! Tests of packing and unpacking, including malicious archives and concurrent file system changes.
 #![allow(clippy::unwrap_used, reason = "a panic in a helper should fail the test")]
 
+#[path = "copies/deep.rs"]
+mod deep;
 #[path = "copies/volumes.rs"]
 mod volumes;
 

@@ -14,18 +14,14 @@ use rustix::fs::{Mode, OFlags, SeekFrom, lgetxattr, llistxattr, open, seek};
 use rustix::io::Errno;
 
 use super::{Entry, EntryKind, SELINUX_LABEL, as_bytes, path_in};
-use crate::pack::is_gone;
-use crate::{DEPTH_MAX, with_path};
+use crate::walk::{Descent, is_gone, names};
+use crate::{check_length, with_path};
 
 /// Size in bytes of the blocks in which files are compared and copied.
 pub const BLOCK_SIZE: u64 = 64 << 10;
 
 /// Maximum size in bytes of an extended attribute's value, and of a file's list of attribute names (xattr(7)).
 const XATTR_MAX: usize = 64 << 10;
-
-/// Maximum length of a path in bytes. Longer paths are rejected because the receiver could not open them with
-/// openat2(2).
-const PATH_MAX: usize = 4000;
 
 type Visit<'a> = dyn FnMut(Entry, Option<&File>) -> io::Result<()> + 'a;
 
@@ -34,7 +30,7 @@ type Visit<'a> = dyn FnMut(Entry, Option<&File>) -> io::Result<()> + 'a;
 pub fn walk(top: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
     let top = open(top, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     let mut walker = Walker { visit, links: HashMap::new(), buffer: vec![0; XATTR_MAX] };
-    walker.visit(&top, OsStr::new("."), Path::new(""))
+    crate::walk::walk(&top, |parent, name, path| walker.visit(parent, name, path))
 }
 
 struct Walker<'a, 'v> {
@@ -45,36 +41,23 @@ struct Walker<'a, 'v> {
 }
 
 impl Walker<'_, '_> {
-    fn visit(&mut self, parent: &OwnedFd, name: &OsStr, path: &Path) -> io::Result<()> {
-        if path.as_os_str().len() > PATH_MAX {
-            return Err(with_path(
-                path,
-                &io::Error::other(format!("the path is longer than {PATH_MAX} bytes")),
-            ));
-        }
-        let (entry, opened) = match self.read(&path_in(parent, name), path) {
-            Err(error) if is_gone(&error) => return Ok(()),
+    fn visit(&mut self, parent: &OwnedFd, name: &OsStr, path: &Path) -> io::Result<Option<Descent>> {
+        let (entry, opened) = match check_length(path).and_then(|()| self.read(&path_in(parent, name), path))
+        {
+            Err(error) if is_gone(&error) => return Ok(None),
             read => read.map_err(|error| with_path(path, &error))?,
         };
         let directory = match (&entry.kind, opened) {
             (EntryKind::Directory, Some(directory)) => OwnedFd::from(directory),
-            (_, file) => return (self.visit)(entry, file.as_ref()),
+            (_, file) => return (self.visit)(entry, file.as_ref()).map(|()| None),
         };
-        if path.components().count() > DEPTH_MAX {
-            return Err(with_path(
-                path,
-                &io::Error::other(format!("more than {DEPTH_MAX} directories deep")),
-            ));
-        }
-        let names = fs::read_dir(path_in(&directory, OsStr::new(".")))
-            .and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>());
-        let mut names = match names {
-            Err(error) if is_gone(&error) => return Ok(()),
+        let mut names: Vec<_> = match names(&directory).and_then(Iterator::collect) {
+            Err(error) if is_gone(&error) => return Ok(None),
             names => names.map_err(|error| with_path(path, &error))?,
         };
         names.sort_unstable();
         (self.visit)(entry, None)?;
-        names.iter().try_for_each(|name| self.visit(&directory, name, &path.join(name)))
+        Ok(Some((directory, names)))
     }
 
     /// Returns the metadata of the file at `at`, and opens it if it is a directory or a regular file.

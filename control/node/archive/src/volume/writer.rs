@@ -16,8 +16,8 @@ use rustix::io::Errno;
 
 use super::reader::{read_block, xattr_names};
 use super::{Entry, EntryKind, SELINUX_LABEL, as_path, path_in};
-use crate::pack::is_gone;
-use crate::{DEPTH_MAX, open_confined, tree, with_path};
+use crate::walk::is_gone;
+use crate::{check_length, open_confined, tree, with_path};
 
 /// A writer for a volume's directory tree. Call [`Self::finish`] after the last change.
 pub struct Writer {
@@ -162,9 +162,7 @@ impl Writer {
         if path.components().any(|part| !matches!(part, Component::Normal(_))) {
             return Err(invalid("the path must be relative and must not contain `..`"));
         }
-        if path.components().count() > DEPTH_MAX + 1 {
-            return Err(invalid("the path is nested too deeply"));
-        }
+        check_length(path)?;
         let parent = self.directory(path.parent().unwrap_or(path), creates_parents)?;
         let at = path_in(&parent, path.file_name().unwrap_or(OsStr::new(".")));
         Ok((parent, at))
@@ -172,16 +170,19 @@ impl Writer {
 
     fn directory(&self, path: &Path, creates: bool) -> io::Result<OwnedFd> {
         let scope = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-        let open = || open_confined(&self.top, &Path::new(".").join(path), OFlags::DIRECTORY, scope);
-        match (open(), path.parent().zip(path.file_name())) {
-            (Err(Errno::NOENT), Some((parent, name))) if creates => {
-                let parent = self.directory(parent, true)?;
-                mkdirat(&parent, name, Mode::RWXU)?;
-                fs::set_permissions(path_in(&parent, name), Permissions::from_mode(0o755))?;
-                Ok(open()?)
-            }
-            (opened, _) => Ok(opened?),
+        let open = |from: &OwnedFd, path: &Path| open_confined(from, path, OFlags::DIRECTORY, scope);
+        match open(&self.top, &Path::new(".").join(path)) {
+            Err(Errno::NOENT) if creates => {}
+            opened => return Ok(opened?),
         }
+        path.iter().try_fold(self.top.try_clone()?, |parent, name| {
+            match mkdirat(&parent, name, Mode::RWXU) {
+                Ok(()) => fs::set_permissions(path_in(&parent, name), Permissions::from_mode(0o755))?,
+                Err(Errno::EXIST) => {}
+                Err(error) => return Err(error.into()),
+            }
+            Ok(open(&parent, Path::new(name))?)
+        })
     }
 }
 

@@ -17,7 +17,7 @@ use rustix::fs::{XattrFlags, lgetxattr, llistxattr, lsetxattr};
 use tar::{Builder, EntryType, Header};
 use tempfile::TempDir;
 
-fn shell(dir: &Path, script: &str) -> String {
+pub fn shell(dir: &Path, script: &str) -> String {
     let output = Command::new("bash").args(["-ec", script]).current_dir(dir).output().unwrap();
     assert!(output.status.success(), "{script}: {output:?}");
     String::from_utf8_lossy(&output.stdout).into_owned()
@@ -63,7 +63,7 @@ fn describe(dir: &Path, time: &str) -> String {
 }
 
 /// Syncs `target` with `source`, running the three stages concurrently. Returns the size of the change stream in bytes.
-fn sync(source: &Path, target: &Path) -> usize {
+pub fn sync(source: &Path, target: &Path) -> usize {
     sync_with(source, target, &Default::default(), None)
 }
 
