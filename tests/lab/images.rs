@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::harness::{Lab, build_dir, is_in_docker, use_native_runtime};
+use crate::harness::{Lab, build_dir, is_in_docker, meshctl_stdin, use_native_runtime};
 use crate::ingress::on;
 use crate::traffic::{responders, whoami};
 
@@ -182,9 +182,72 @@ fn image_gc_keeps_imports_rollback_images_and_last_copies() {
     lab.wait("n2 to fetch the image", || present(2)[2].then_some(()));
     assert_eq!(present(2), [false, true, true], "app:2 is needed for a rollback");
 
+    // The manager replaces its image with a spare copy. Once no service needs the image, one of the two copies remains.
     lab.must("image rm app:2");
+    wait_for_log(&lab, 1, "stored a spare copy", "app:2@");
     lab.must("service rm web");
     wait_for_log(&lab, 2, "removed an unused image", "app:3@");
-    wait_for_log(&lab, 2, "last copy", "app:2@");
-    assert_eq!((present(1), present(2)), ([true, false, true], [false, true, false]));
+    let holder = lab.wait("one node to remove app:2", || match (present(1)[1], present(2)[1]) {
+        (true, true) => None,
+        (on_manager, _) => Some(if on_manager { 1 } else { 2 }),
+    });
+    wait_for_log(&lab, holder, "last copy", "app:2@");
+    assert_eq!((present(1), present(2)), ([true, holder == 1, true], [false, holder == 2, false]));
+}
+
+#[test]
+#[ignore = "slow"]
+fn managers_keep_images_for_failover_and_rollback() {
+    // With the Docker runtime, all nodes share one engine and its images.
+    use_native_runtime();
+    let env = [("MESHD_IMAGE_GC_AGE", "200ms"), ("MESHD_IMAGE_GC_INTERVAL", "500ms")];
+    let lab = Lab::with_env("spare", &["--nodes", "4", "--managers", "3"], &env);
+    let run = |node, line: &str| lab.ctl_on(node, &line.split(' ').collect::<Vec<_>>());
+    let wait_for_image = |node, id: &str| {
+        let is_present = || (run(node, &format!("image inspect {id}")).code == 0).then_some(());
+        lab.wait(&format!("n{node} to have {id}"), is_present);
+    };
+    // A file system that is too small for the image hides the image store of n3.
+    let (root, small) =
+        (lab.disk(1).join("root.tar"), lab.disk(3).join("native/images").display().to_string());
+    let on_n3 = |script: String| lab.lab(&["exec", "n3", "--", "sh", "-ec", &script]).ok();
+    on_n3(format!("mkdir -p {small}; mount -t tmpfs -o size=64k small {small}"));
+    pack_whoami(&root);
+    let import = |node, tag| {
+        let line = format!("image import {} app:{tag} -c", root.display());
+        let arguments: Vec<_> = line.split(' ').chain(["ENTRYPOINT [\"/bin/whoami\"]"]).collect();
+        lab.ctl_on(node, &arguments).ok().trim().to_owned()
+    };
+    let (old, new) = (import(1, 1), import(4, 2));
+    lab.must("node update --availability drain n2");
+    lab.must("node update --availability drain n3");
+    for tag in [1, 2] {
+        let file = format!("services: {{web: {{image: 'app:{tag}', deploy: {{replicas: 0}}}}}}");
+        meshctl_stdin(&lab.socket(1), &["stack", "deploy", "-c", "-", "shop"], &file).ok();
+    }
+    // The update displaces `app:1` from the previous spec, so only the stack's first revision needs that image.
+    lab.must("service update -d --env-add A=1 shop_web");
+    for (node, id) in [(1, &new), (2, &new), (2, &old)] {
+        wait_for_image(node, id);
+    }
+    lab.wait("the doctor to report the full disk", || {
+        let found = run(3, "doctor --local").stderr;
+        (found.contains("cannot keep a spare copy of image app:2@") && found.contains("too full"))
+            .then_some(())
+    });
+    on_n3(format!("mount -o remount,size=8g {small}"));
+    wait_for_image(3, &old);
+    assert!(!run(3, "doctor --local").stderr.contains("spare copy"));
+    assert!(!run(2, "image prune --all --force").ok().contains("sha256:"));
+
+    lab.must("node promote n4");
+    wait_for_image(4, &old);
+    lab.fault(&["crash", "n1"]);
+    lab.wait("a new leader", || (run(2, "node update --availability active n2").code == 0).then_some(()));
+    run(2, "node update --availability drain n4").ok();
+    run(2, "stack rollback --to 1 shop").ok();
+    run(2, "service scale shop_web=1").ok();
+    assert_eq!(run(2, "service inspect --format {{.ImageDigest}} shop_web").ok().trim(), old);
+    let log = String::from_utf8_lossy(&lab.log(2)).into_owned();
+    assert_eq!(log.matches("stored a spare copy").count(), 2, "each image is copied once");
 }

@@ -7,14 +7,13 @@ use mesh_agent::agent;
 use mesh_agent::handle::{AgentHandle, Inbox, channel};
 use mesh_agent::helpers::encryption::{self, Encryption, KeyRingFile};
 use mesh_agent::helpers::proxy_reports::ProxyReader;
-use mesh_agent::host::image_gc::{FetchedImages, ImageCollector};
+use mesh_agent::host::image_gc::ImageCollector;
 use mesh_agent::host::pressure::PressureMonitor;
 use mesh_agent::host::volume_reporter;
 use mesh_agent::network::recorder::TrafficRecorder;
 use mesh_agent::network::{Network, dns_socket, remove_dns_table, stop_dns_server};
 use mesh_agent::saved_state::{SavedState, SavedStateFile};
 use mesh_agent::session::{self, CloseReason, SessionSettings, SessionState};
-use mesh_agent::tasks::image_fetcher::ImageFetcher;
 use mesh_api_server::engine::{Attachments, Engine};
 use mesh_api_server::remote_api::RemoteApi;
 use mesh_api_server::standalone::StandaloneContainers;
@@ -28,13 +27,13 @@ use mesh_runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tonic::transport::Channel;
 
 use crate::address_follower::AddressFollower;
 use crate::backups::LocalBackups;
 use crate::certificate_renewer::{CertificateRenewer, system_clock};
 use crate::config::Config;
 use crate::error::DaemonError;
+use crate::image_keeper::{ImageKeeper, Shortfall};
 use crate::join_client::Joined;
 use crate::keys::Keys;
 use crate::manager_lifecycle::{ManagerLifecycle, ManagerStart, NodeContext};
@@ -71,6 +70,8 @@ pub struct ActiveNode {
     pub(crate) manager_channel: watch::Receiver<Option<tonic::transport::Channel>>,
     /// The error of the last scheduled backup, if it failed.
     pub(crate) backup_failure: watch::Receiver<Option<String>>,
+    /// The images of which this manager cannot keep a spare copy.
+    pub(crate) image_shortfalls: watch::Receiver<Vec<Shortfall>>,
     running: Mutex<Option<Running>>,
 }
 
@@ -145,6 +146,7 @@ impl ActiveNode {
         essential::spawn("scheduled backups", backups.run(lifecycle.phase(), backup_key, report_failure));
         let ((agent, inbox), (to_manager, manager_channel)) = (channel(), watch::channel(None));
         let (to_images, image_channel) = watch::channel(None);
+        let (keeper, image_shortfalls) = ImageKeeper::new(config, state, &membership, image_channel);
         let settings = SessionSettings {
             node: membership.node,
             describer: config.describer.clone(),
@@ -176,8 +178,10 @@ impl ActiveNode {
         essential::spawn("certificate renewal", renewing.run(agent_cancel.clone()));
         let running = Running { session, end_session, stop_agent };
         let cancel = agent_cancel.clone();
-        match start_agent(config, state, &key_ring, addresses, image_channel, inbox, cancel).await {
+        match start_agent(config, state, &key_ring, addresses, &keeper, inbox, cancel).await {
             Ok((dataplane, traffic, network, runtime)) => {
+                let keeper = agent_cancel.clone().run_until_cancelled_owned(keeper.run(lifecycle.phase()));
+                essential::spawn("image keeper", keeper);
                 let writer = keys.clone().persist_overlay_keys(key_ring.watch());
                 essential::spawn("key ring writer", agent_cancel.clone().run_until_cancelled_owned(writer));
                 let standalone = (membership.runtime != NodeRuntime::Docker).then(|| {
@@ -205,6 +209,7 @@ impl ActiveNode {
                     session: session_state,
                     manager_channel,
                     backup_failure,
+                    image_shortfalls,
                     running: Mutex::new(Some(running)),
                 })
             }
@@ -426,7 +431,7 @@ async fn start_agent(
     state: &StateDir,
     key_ring: &KeyRingFile,
     addresses: AddressFollower,
-    image_channel: watch::Receiver<Option<Channel>>,
+    keeper: &ImageKeeper,
     inbox: Inbox,
     stop: CancellationToken,
 ) -> Result<(Arc<Dataplane>, Option<TrafficRecorder>, Network, Arc<dyn Runtime>), DaemonError> {
@@ -465,14 +470,12 @@ async fn start_agent(
         mesh_agent::network::reachability::follow(dataplane.probe_results(), inbox.events()),
     );
     let file = SavedStateFile::new(state.view());
-    let (images, fetched) =
-        (membership.runtime.config(config).images(), FetchedImages::new(&state.cluster()));
-    let image_fetcher = ImageFetcher::new(Arc::clone(&images), fetched.clone(), image_channel.clone());
+    let (images, fetched) = (Arc::clone(&keeper.images), keeper.fetched.clone());
     let (volumes, events) = (membership.runtime.config(config).volumes(), inbox.events());
     let monitor =
         PressureMonitor { runtime: Arc::clone(&runtime), images: Arc::clone(&images), volumes, events };
     essential::spawn("pressure monitor", stop.clone().run_until_cancelled_owned(monitor.run()));
-    let (node, policy, manager) = (membership.node, config.image_gc, image_channel);
+    let (node, policy, manager) = (membership.node, config.image_gc, keeper.manager.clone());
     let collector = ImageCollector { node, policy, images, fetched, runtime: Arc::clone(&runtime), manager };
     essential::spawn("image garbage collector", stop.clone().run_until_cancelled_owned(collector.run()));
     if let Some(recorder) = traffic.clone() {
@@ -480,7 +483,7 @@ async fn start_agent(
     } else {
         essential::spawn("proxy limits", stop.clone().run_until_cancelled_owned(proxies().record_limits()));
     }
-    let images = Some(Arc::new(image_fetcher));
+    let images = Some(Arc::clone(&keeper.fetcher));
     agent::start(facts, Arc::clone(&runtime), images, network.clone(), file, inbox, stop).await?;
     Ok((dataplane, traffic, network, runtime))
 }

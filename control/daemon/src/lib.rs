@@ -38,6 +38,7 @@ pub mod dataplane_command;
 mod dns_query_stream;
 pub mod error;
 mod host_shutdown;
+mod image_keeper;
 pub mod join_client;
 pub mod keys;
 pub mod log;

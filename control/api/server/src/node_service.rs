@@ -19,8 +19,8 @@ use mesh_rpc::proto::{
     DiagnosticsRequest, Document, Done, Envelope, ExecInput, ExecOutput, ExecReference, ExitStatus, Flow,
     FlowsRequest, ForwardPortRequest, ImageDescription, ImageReference, KillRequest, LogRecord, LogsRequest,
     ObtainImageRequest, PathRequest, Piece, ReadArchiveResponse, RemoveRequest, ResizeExecRequest,
-    ResolveRequest, RestoredVolume, SaveImageRequest, TopRequest, UsageSample, VolumeInfo, VolumeList,
-    VolumeMessage, VolumeRequest, WriteArchiveRequest,
+    ResolveRequest, RestoredVolume, SaveImageRequest, StoredImages, TopRequest, UsageSample, VolumeInfo,
+    VolumeList, VolumeMessage, VolumeRequest, WriteArchiveRequest,
 };
 use mesh_runtime::copy::CopyTarget;
 use mesh_runtime::task::{RunState, RuntimeEvent};
@@ -316,6 +316,11 @@ impl Node for NodeService {
         let image = images::describe(details);
         let (id, created, size) = (image.id, image.created, image.size);
         Ok(Response::new(ImageDescription { id, created, layers, size, collectable }))
+    }
+
+    async fn list_images(&self, _: Request<Done>) -> Reply<StoredImages> {
+        let images = self.docker.backend.images().list().await.map_err(failed)?;
+        Ok(Response::new(StoredImages { images: images.into_iter().map(images::stored).collect() }))
     }
 
     async fn save_image(&self, request: Request<SaveImageRequest>) -> Reply<Self::SaveImageStream> {

@@ -58,6 +58,7 @@ const TABLE: &[(&str, Access)] = &[
     ("/mesh.v1.Images/Login", Access::Node),
     ("/mesh.v1.Images/FilterNeeded", Access::Node),
     ("/mesh.v1.Images/FindCopies", Access::Node),
+    ("/mesh.v1.Images/Locate", Access::Node),
     ("/mesh.v1.Attachments/Attach", Access::Node),
     ("/mesh.v1.Volumes/ListAtRisk", Access::Node),
     ("/mesh.v1.Managers/Members", Access::Manager),

@@ -1,12 +1,13 @@
 //! Queries nodes for the images that they store.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 use mesh_core::id::NodeId;
 use mesh_core::spec::Role;
 use mesh_core::store::Store;
-use mesh_rpc::proto::{ImageDescription, ImageReference};
+use mesh_rpc::proto::{Done, ImageDescription, ImageReference, LocatedImage, LocatedImages, StoredImage};
 use tokio::time::timeout;
 use tonic::Code;
 
@@ -20,6 +21,12 @@ const MAX_CONCURRENT_QUERIES: usize = 32;
 
 /// Maximum size of a node's description of an image, in bytes. It allows for about 900 layers.
 const DESCRIPTION_MAX: usize = 64 << 10;
+
+/// Timeout for a node to list its images.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum size of a node's list of images, in bytes. It allows for about 5,000 images.
+const LIST_MAX: usize = 1 << 20;
 
 /// The description of an image that a node reported. It has not been verified. Values are ordered by creation time, so
 /// the maximum is the newest image.
@@ -83,5 +90,98 @@ pub async fn query_node(
         }
         Err(status) if status.code() == Code::NotFound => Ok(None),
         Err(_) => Err(QueryFailed),
+    }
+}
+
+/// Finds the nodes that have each of the `references`, with one query to each node. Omits the images that no node has.
+pub async fn locate(clients: &NodeClients, store: &Store, references: Vec<String>) -> LocatedImages {
+    let has_digests = references.iter().any(|reference| reference.contains('@'));
+    let managers = nodes(store, Role::Manager).map(|node| (node, Role::Manager));
+    let workers = nodes(store, Role::Worker).filter(|_| has_digests).map(|node| (node, Role::Worker));
+    let queries: Vec<_> = managers.chain(workers).map(|(node, role)| list(clients, node, role)).collect();
+    let mut lists = stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
+    let unknown = |reference| LocatedImage { reference, ..LocatedImage::default() };
+    let mut located =
+        LocatedImages { images: references.into_iter().map(unknown).collect(), is_incomplete: false };
+    while let Some(list) = lists.next().await {
+        match list {
+            Ok((node, role, stored)) => add_copies(&mut located.images, node, role, &stored),
+            Err(QueryFailed) => located.is_incomplete = true,
+        }
+    }
+    located.images.retain(|image| image.is_from_registry || !image.node_ids.is_empty());
+    located
+}
+
+async fn list(
+    clients: &NodeClients,
+    node: NodeId,
+    role: Role,
+) -> Result<(NodeId, Role, Vec<StoredImage>), QueryFailed> {
+    let mut client = clients.client(node, LIST_TIMEOUT).max_decoding_message_size(LIST_MAX);
+    let response = timeout(LIST_TIMEOUT, client.list_images(Done {})).await.map_err(|_| QueryFailed)?;
+    Ok((node, role, response.map_err(|_| QueryFailed)?.into_inner().images))
+}
+
+/// Adds the images that `node` has `stored` to `located`.
+///
+/// A pinned image is from a registry unless its digest is an image ID, which no registry can look up. One node with
+/// that ID outweighs all other nodes. A tag is from a registry if any manager has pulled it. The tags of workers are
+/// ignored.
+fn add_copies(located: &mut [LocatedImage], node: NodeId, role: Role, stored: &[StoredImage]) {
+    let mut by_name = HashMap::new();
+    for image in stored {
+        by_name.extend(
+            image.tags.iter().map(|tag| (tag.as_str(), (image.size, !image.registry_digests.is_empty()))),
+        );
+        by_name.insert(image.id.as_str(), (image.size, false));
+        by_name.extend(image.registry_digests.iter().map(|digest| (digest.as_str(), (image.size, true))));
+    }
+    for image in located {
+        let digest = image.reference.split_once('@').map(|(_, digest)| digest);
+        if digest.is_none() && role != Role::Manager {
+            continue;
+        }
+        match by_name.get(digest.unwrap_or(&image.reference)) {
+            Some((_, true)) => image.is_from_registry = digest.is_none() || image.node_ids.is_empty(),
+            Some((size, false)) => {
+                image.is_from_registry &= digest.is_none();
+                image.size = image.size.max(*size);
+                image.node_ids.push(node.to_string());
+            }
+            None => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn image_is_from_registry_unless_it_is_pinned_by_id_or_was_loaded() {
+        let image = |id: &str, digest: Option<&str>| {
+            let registry_digests = digest.into_iter().map(str::to_owned).collect();
+            StoredImage { id: id.to_owned(), size: 1, tags: vec!["app:1".to_owned()], registry_digests }
+        };
+        let (loaded, pulled) = (image("id", None), image("id", Some("manifest")));
+        // With the containerd image store, an image's ID is the digest of its manifest.
+        let containerd = image("id", Some("id"));
+        for (reference, role, copies, expected) in [
+            ("app:1@id", Role::Worker, vec![&loaded, &pulled], (false, 2)),
+            ("app:1@manifest", Role::Worker, vec![&loaded, &pulled], (true, 0)),
+            ("app:1@id", Role::Worker, vec![&containerd], (true, 0)),
+            ("app:1@id", Role::Worker, vec![&containerd, &loaded, &containerd], (false, 1)),
+            ("app:1", Role::Manager, vec![&loaded], (false, 1)),
+            ("app:1", Role::Manager, vec![&pulled, &loaded], (true, 1)),
+            ("app:1", Role::Worker, vec![&loaded], (false, 0)),
+        ] {
+            let mut located = [LocatedImage { reference: reference.to_owned(), ..LocatedImage::default() }];
+            for copy in &copies {
+                add_copies(&mut located, NodeId::from_bits(1), role, std::slice::from_ref(*copy));
+            }
+            let found = (located[0].is_from_registry, located[0].node_ids.len());
+            assert_eq!(found, expected, "{reference} {copies:?}");
+        }
     }
 }

@@ -50,6 +50,7 @@ use super::Daemon;
 use crate::backups::{BackupKind, LocalBackups};
 use crate::dns_query_stream;
 use crate::error::DaemonError;
+use crate::image_keeper::Shortfall;
 use crate::manager_lifecycle::ManagerPhase;
 use crate::runtime_choice::NodeRuntime;
 
@@ -261,6 +262,9 @@ impl ObserveBackend for Daemon {
         }
         let backup_failure = member.backup_failure.borrow().clone();
         report.problems.extend(backup_failure.map(|error| format!("scheduled backup failed: {error}")));
+        for Shortfall { is_critical, message } in member.image_shortfalls.borrow().iter().cloned() {
+            if is_critical { &mut report.problems } else { &mut report.advice }.push(message);
+        }
         match dns_limited {
             Some(tasks) => report.problems.extend(tasks.iter().map(ToString::to_string)),
             None => report.advice.push("cannot check DNS limits: the DNS server does not respond".to_owned()),

@@ -15,7 +15,7 @@ use mesh_core::id::TaskId;
 use mesh_rpc::proto::images_server::{Images as ImagesRpc, ImagesServer};
 use mesh_rpc::proto::{
     FetchImageRequest, ImageCopies, ImageLoginRequest, ImageLoginResponse, ImageReference, ImageReferences,
-    Piece,
+    LocatedImages, Piece,
 };
 use mesh_runtime::error::RuntimeError;
 use mesh_runtime::images::registries::{Login, Steps};
@@ -87,6 +87,10 @@ impl ImagesRpc for FakeManager {
 
     async fn find_copies(&self, _: Request<ImageReference>) -> Result<Response<ImageCopies>, Status> {
         Err(Status::unimplemented("FindCopies"))
+    }
+
+    async fn locate(&self, _: Request<ImageReferences>) -> Result<Response<LocatedImages>, Status> {
+        Err(Status::unimplemented("Locate"))
     }
 }
 

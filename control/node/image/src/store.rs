@@ -44,6 +44,19 @@ pub struct Summary {
     pub labels: BTreeMap<String, String>,
 }
 
+impl Summary {
+    /// Returns whether a service with the image `reference` runs this image. Of `NAME@DIGEST`, only the digest counts.
+    pub fn is_named(&self, reference: &str) -> bool {
+        match digest_of(reference) {
+            Some(digest) => {
+                digest.parse().is_ok_and(|id: Digest| id == self.id)
+                    || self.digests.iter().any(|it| it.ends_with(digest))
+            }
+            None => normalize(reference).is_ok_and(|tag| self.references.contains(&tag)),
+        }
+    }
+}
+
 /// The result of inspecting an image.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Details {

@@ -15,6 +15,7 @@ use mesh_api::engine::image::{
     HistoryStep, ImageInspect, ImageRemoval, ImageSummary, ImagesPruned, Progress, RootFs,
 };
 use mesh_core::time::Timestamp;
+use mesh_rpc::proto::StoredImage;
 use mesh_runtime::images::{Details, Digest, Import, Removal, Removed, Summary};
 use serde_json::Value;
 
@@ -113,6 +114,15 @@ fn show(image: Summary) -> ImageSummary {
         containers: -1,
         ..ImageSummary::default()
     }
+}
+
+/// Returns an image as the leader needs it to tell where the image came from.
+pub fn stored(image: Summary) -> StoredImage {
+    // The native store, which lists layers, also records `NAME@ID` for an image that another node has sent.
+    let (id, is_native) = (image.id.to_string(), !image.layers.is_empty());
+    let digests = image.digests.iter().filter_map(|name| Some(name.split_once('@')?.1.to_owned()));
+    let registry_digests = digests.filter(|digest| !is_native || *digest != id).collect();
+    StoredImage { id, size: image.size, tags: image.references, registry_digests }
 }
 
 /// Handles `GET /images/NAME/json`.

@@ -21,7 +21,7 @@ use mesh_core::store::Store;
 use mesh_core::template;
 use mesh_core::time::Timestamp;
 use mesh_rpc::clock::now;
-use mesh_runtime::images::{Summary, normalize};
+use mesh_runtime::images::Summary;
 use serde_json::{Value, json};
 
 use super::DockerApi;
@@ -189,12 +189,7 @@ impl ServiceNeeds {
 
     /// Returns whether a service or its rollback needs `image`.
     pub fn has_image(&self, image: &Summary) -> bool {
-        self.images.iter().any(|wanted| match wanted.split_once('@') {
-            Some((_, digest)) => {
-                image.id.to_string() == digest || image.digests.iter().any(|it| it.ends_with(digest))
-            }
-            None => normalize(wanted).is_ok_and(|wanted| image.references.contains(&wanted)),
-        })
+        self.images.iter().any(|wanted| image.is_named(wanted))
     }
 }
 

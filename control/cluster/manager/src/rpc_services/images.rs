@@ -1,4 +1,4 @@
-//! The `Images` service, which copies a task's image from a node that has it to a node that needs it. The data passes
+//! The `Images` service, which copies an image from a node that has it to a node that needs it. The data passes
 //! through the leader, because only the leader is connected to every node.
 
 mod transfers;
@@ -17,7 +17,7 @@ use mesh_raft::StoreAccess;
 use mesh_rpc::proto::images_server::Images;
 use mesh_rpc::proto::{
     FetchImageRequest, ImageCopies, ImageCopy, ImageLoginRequest, ImageLoginResponse, ImageReference,
-    ImageReferences, Piece, SaveImageRequest,
+    ImageReferences, LocatedImages, Piece, SaveImageRequest,
 };
 use mesh_rpc::{IMAGE_MISSING_LAYER, IMAGE_SOURCE};
 use tokio::time::timeout;
@@ -26,7 +26,7 @@ use tonic::{Request, Response, Status};
 
 use self::transfers::Transfers;
 use crate::authorize::caller;
-use crate::image_finder::{FoundImage, nodes, query_node, query_nodes};
+use crate::image_finder::{FoundImage, locate, nodes, query_node, query_nodes};
 use crate::limits::{self, NODE_REPORTS};
 use crate::node_clients::NodeClients;
 
@@ -61,20 +61,20 @@ impl ImagesService {
         Self { store, clients, transfers: Transfers::default() }
     }
 
-    /// Finds a node that has the task's image and is not in `excluded`.
+    /// Finds a node that has `image` and is not in `excluded`. `task` needs the image, unless it is a spare copy.
     ///
     /// An image pinned by digest may come from any node, because the receiver verifies it. Other images come only from
     /// managers, because a worker could send arbitrary content.
     async fn find(
         &self,
         store: &Store,
-        task: &Task,
+        image: &str,
+        task: Option<&Task>,
         excluded: &BTreeSet<NodeId>,
     ) -> Result<FoundImage, Status> {
-        let image = &task.spec.container.image;
         let has_digest = image.contains('@');
         if has_digest
-            && let Some(node) = find_node_running_image(store, task, excluded)
+            && let Some(node) = task.and_then(|task| find_node_running_image(store, task, excluded))
             && let Ok(Some(found)) = query_node(&self.clients, node, image).await
         {
             return Ok(found);
@@ -98,20 +98,21 @@ impl ImagesService {
         })
     }
 
-    /// Starts downloading the task's image as an archive from a node that has the image. Fails if no node can send it.
+    /// Starts downloading `image` as an archive for the node `to`. Fails if no other node can send it.
     async fn open(
         &self,
         store: &Store,
-        task: &Task,
+        image: &str,
+        task: Option<&Task>,
+        to: NodeId,
         request: &FetchImageRequest,
     ) -> Result<Download, Status> {
         let mut excluded: BTreeSet<_> =
             request.not_from.iter().filter_map(|node| node.parse().ok()).collect();
-        excluded.extend(task.node);
-        let image = &task.spec.container.image;
+        excluded.insert(to);
         let known: BTreeSet<_> = request.layers.iter().collect();
         for _ in 0..MAX_SOURCES {
-            let FoundImage { node, mut layers, size, .. } = self.find(store, task, &excluded).await?;
+            let FoundImage { node, mut layers, size, .. } = self.find(store, image, task, &excluded).await?;
             // Check the digest, because it comes from an untrusted node and `fetch` copies it into a response header.
             // An oversized header could close the connection to the node that requested the image.
             let missing_layer = layers
@@ -120,7 +121,7 @@ impl ImagesService {
                 .filter(|layer| looks_like_digest(layer))
                 .cloned();
             layers.retain(|layer| known.contains(layer));
-            let wanted = SaveImageRequest { reference: image.clone(), known_layers: layers };
+            let wanted = SaveImageRequest { reference: image.to_owned(), known_layers: layers };
             if let Ok(Ok(response)) =
                 timeout(SAVE_TIMEOUT, self.clients.client(node, SAVE_TIMEOUT).save_image(wanted)).await
             {
@@ -160,6 +161,13 @@ fn task_of_caller<T>(store: &Store, request: &Request<T>, id: &str) -> Result<Ar
     task.cloned().ok_or_else(|| Status::failed_precondition("the task is not assigned to this node"))
 }
 
+/// Fails unless the store lists the caller as a manager. The certificate is not checked, because a promoted node keeps
+/// the connection that it opened as a worker.
+fn require_manager<T>(store: &Store, request: &Request<T>) -> Result<(), Status> {
+    let node = store.node(caller(request)?.node).filter(|node| node.spec.role == Role::Manager);
+    node.map(drop).ok_or_else(|| Status::failed_precondition("this node is not a manager"))
+}
+
 /// Returns a node that runs a task with the same service and image as `task`. The node must be up and must not be in
 /// `excluded`.
 fn find_node_running_image(store: &Store, task: &Task, excluded: &BTreeSet<NodeId>) -> Option<NodeId> {
@@ -193,12 +201,19 @@ impl Images for ImagesService {
     ) -> Result<Response<Self::FetchStream>, Status> {
         check_entries(&request, request.get_ref().layers.len() + request.get_ref().not_from.len())?;
         let store = self.store.store();
-        let task = task_of_caller(&store, &request, &request.get_ref().task_id)?;
+        let FetchImageRequest { task_id, spare, .. } = request.get_ref();
+        let task = if spare.is_empty() {
+            Some(task_of_caller(&store, &request, task_id)?)
+        } else {
+            require_manager(&store, &request)?;
+            None
+        };
+        let image = task.as_ref().map_or(spare, |task| &task.spec.container.image);
         let node = caller(&request)?.node;
         let transfer = self.transfers.begin(node);
         let Download { from, archive, first_byte_timeout, missing_layer } =
-            transfer.run(self.open(&store, &task, request.get_ref())).await?;
-        tracing::info!(%from, to = %node, image = task.spec.container.image, "transferring image between nodes");
+            transfer.run(self.open(&store, image, task.as_deref(), node, request.get_ref())).await?;
+        tracing::info!(%from, to = %node, image, "transferring image between nodes");
         let mut response = Response::new(transfers::relay(archive, first_byte_timeout, transfer).boxed());
         if let Ok(from) = MetadataValue::try_from(from.to_string()) {
             response.metadata_mut().insert(IMAGE_SOURCE, from);
@@ -247,6 +262,13 @@ impl Images for ImagesService {
         let copy =
             |image: FoundImage| ImageCopy { node_id: image.node.to_string(), collectable: image.collectable };
         Ok(Response::new(ImageCopies { copies: found.into_iter().map(copy).collect() }))
+    }
+
+    async fn locate(&self, request: Request<ImageReferences>) -> Result<Response<LocatedImages>, Status> {
+        check_entries(&request, request.get_ref().references.len())?;
+        let store = self.store.store();
+        require_manager(&store, &request)?;
+        Ok(Response::new(locate(&self.clients, &store, request.into_inner().references).await))
     }
 }
 

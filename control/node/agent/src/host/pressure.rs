@@ -21,7 +21,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::disk::Disk;
+pub use self::disk::Disk;
 use crate::handle::Event;
 
 const WRITABLE_LAYER: Resource = Resource {

@@ -110,6 +110,17 @@ impl ImageFetcher {
     ///
     /// This method is cancel safe: a partial download leaves nothing behind.
     pub async fn fetch(&self, task: TaskId, image: &str) -> Result<(), FetchError> {
+        self.obtain(Some(task), image).await
+    }
+
+    /// Copies an image from another node as a spare copy, unless it is already present. Fails as [`Self::fetch`] does,
+    /// and if this node is not a manager.
+    pub async fn fetch_spare(&self, image: &str) -> Result<(), FetchError> {
+        self.obtain(None, image).await
+    }
+
+    /// Downloads and records a missing image. Without a `task`, the image is a spare copy.
+    async fn obtain(&self, task: Option<TaskId>, image: &str) -> Result<(), FetchError> {
         let download_lock = self.download_lock(image);
         let _guard = download_lock.lock().await;
         if self.images.inspect(image).await.is_ok() {
@@ -121,7 +132,7 @@ impl ImageFetcher {
         // under another name may have been loaded by a user. Such an image must never be removed.
         if let Ok(Details { summary, .. }) = self.images.inspect(image).await
             && before.is_ok_and(|before| before.iter().all(|other| other.id != summary.id))
-            && let Err(error) = self.fetched.add(&summary, image).await
+            && let Err(error) = self.fetched.add(&summary, image, task.is_none()).await
         {
             tracing::warn!(image, %error, "cannot register a fetched image for garbage collection; it will not be removed \
                  automatically");
@@ -129,8 +140,8 @@ impl ImageFetcher {
         Ok(())
     }
 
-    /// Downloads the image from another node, or otherwise from its registry.
-    async fn download(&self, task: TaskId, image: &str) -> Result<(), FetchError> {
+    /// Downloads the image from another node, or otherwise from its registry if a `task` needs it.
+    async fn download(&self, task: Option<TaskId>, image: &str) -> Result<(), FetchError> {
         // Wait until the limit on concurrent transfers allows another download. Get the manager connection afterwards,
         // because this node may switch managers during the wait.
         let permit = self.from_nodes.acquire().await;
@@ -138,6 +149,7 @@ impl ImageFetcher {
         let mut client = ImagesClient::new(manager);
         let sent = self.fetch_from_nodes(&mut client, task, image).await;
         drop(permit);
+        let Some(task) = task else { return sent };
         let node = match sent {
             Err(FetchError::NoSource) => return self.pull(task, image, client).await,
             // Fall back to the registry if copying the image from another node failed and the image reference has a
@@ -161,15 +173,18 @@ impl ImageFetcher {
     async fn fetch_from_nodes(
         &self,
         client: &mut ImagesClient<Channel>,
-        task: TaskId,
+        task: Option<TaskId>,
         image: &str,
     ) -> Result<(), FetchError> {
+        let spare = if task.is_none() { image } else { "" };
+        let task = task.map(|task| task.to_string()).unwrap_or_default();
         let (mut not_from, mut last) = (Vec::new(), FetchError::NoSource);
         let mut may_wait = true;
         while not_from.len() < MAX_SOURCES {
             let layers = self.images.layers().await?;
             let request = FetchImageRequest {
-                task_id: task.to_string(),
+                task_id: task.clone(),
+                spare: spare.to_owned(),
                 layers: layers.iter().flatten().map(ToString::to_string).collect(),
                 not_from: not_from.clone(),
             };

@@ -166,6 +166,24 @@ async fn image_without_digest_is_fetched_only_from_managers() {
 }
 
 #[tokio::test]
+async fn only_manager_can_locate_and_fetch_images_without_task() {
+    fn from<T>(node: NodeId, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.extensions_mut().insert(Caller { node, role: Role::Worker });
+        request
+    }
+    let nodes = Nodes::new("web:1");
+    let [manager, holder, worker] = nodes.ids;
+    nodes.connect(holder, has_image).await;
+    for (node, expected) in [(manager, None), (worker, Some(Code::FailedPrecondition))] {
+        let request = FetchImageRequest { spare: format!("me/app:1@{ID}"), ..Default::default() };
+        let fetched = nodes.service.fetch(from(node, request)).await.err();
+        let located = nodes.service.locate(from(node, ImageReferences::default())).await.err();
+        assert_eq!([fetched, located].map(|error| error.map(|status| status.code())), [expected; 2]);
+    }
+}
+
+#[tokio::test]
 async fn list_of_nodes_that_have_image_omits_caller_and_unreachable_nodes() {
     let nodes = Nodes::new("me/app:1");
     let [holder, node, _silent] = nodes.ids;

@@ -1,8 +1,9 @@
 //! Records the images that the cluster has fetched to this node.
 //!
 //! Each record is a file that is named after the image ID. The first line is the reference that was fetched. The second
-//! line is the tag that the fetch created, if any. The file's modification time is the last time that a service needed
-//! the image. An image without a readable record is never garbage collected, so losing a record is safe.
+//! line is the tag that the fetch created, if any. A third line `spare` marks a manager's spare copy. The file's
+//! modification time is the last time that a service needed the image. An image without a readable record is never
+//! garbage collected, so losing a record is safe.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,6 +12,9 @@ use std::time::{Duration, SystemTime};
 
 use mesh_identity::files::write_private;
 use mesh_runtime::images::{Digest, Summary, normalize};
+
+/// The end of the record of a spare copy.
+const SPARE: &str = "\nspare";
 
 /// The on-disk records of the images that the cluster has fetched to this node.
 #[derive(Debug, Clone)]
@@ -25,6 +29,8 @@ pub struct FetchRecord {
     pub reference: String,
     /// Time since a service last needed the image.
     pub idle: Duration,
+    /// Whether a manager fetched the image as a spare copy, and not for a task.
+    pub is_spare: bool,
 }
 
 impl FetchedImages {
@@ -45,10 +51,11 @@ impl FetchedImages {
     }
 
     /// Records that `image` has been fetched as `reference`.
-    pub(crate) async fn add(&self, image: &Summary, reference: &str) -> io::Result<()> {
+    pub(crate) async fn add(&self, image: &Summary, reference: &str, is_spare: bool) -> io::Result<()> {
         let tag = normalize(reference.split('@').next().unwrap_or(reference)).ok();
         let tag = tag.filter(|tag| image.references.contains(tag)).unwrap_or_default();
-        let (dir, text) = (self.dir.clone(), format!("{reference}\n{tag}"));
+        let (dir, text) =
+            (self.dir.clone(), format!("{reference}\n{tag}{}", if is_spare { SPARE } else { "" }));
         let write = move |path: &Path| match fs::create_dir(dir) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             _ => write_private(path, text.as_bytes()),
@@ -62,14 +69,15 @@ impl FetchedImages {
     pub async fn get(&self, image: &Summary) -> Option<FetchRecord> {
         let read = |path: &Path| Ok((fs::read_to_string(path)?, fs::metadata(path)?.modified()?));
         let (text, last_needed) = self.with_file(image.id, read).await.ok()?;
-        let (reference, own_tag) = text.split_once('\n')?;
-        let record =
-            FetchRecord { reference: reference.to_owned(), idle: last_needed.elapsed().unwrap_or_default() };
+        let (reference, rest) = text.split_once('\n')?;
+        let (own_tag, is_spare) = rest.strip_suffix(SPARE).map_or((rest, false), |tag| (tag, true));
+        let idle = last_needed.elapsed().unwrap_or_default();
+        let record = FetchRecord { reference: reference.to_owned(), idle, is_spare };
         image.references.iter().all(|tag| tag == own_tag).then_some(record)
     }
 
     /// Returns the IDs of all images that the agent has recorded as fetched.
-    pub(super) async fn ids(&self) -> io::Result<Vec<Digest>> {
+    pub async fn ids(&self) -> io::Result<Vec<Digest>> {
         let dir = self.dir.clone();
         let list = move || match fs::read_dir(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -108,10 +116,10 @@ mod tests {
         let is_collectable = async |tags| fetched.get(&image(tags)).await.is_some();
         assert!(!is_collectable(&[]).await);
 
-        fetched.add(&image(&[]), &format!("app:1@{}", Digest::of(b""))).await.unwrap();
+        fetched.add(&image(&[]), &format!("app:1@{}", Digest::of(b"")), false).await.unwrap();
         assert!(is_collectable(&[]).await && !is_collectable(&["app:1"]).await);
 
-        fetched.add(&image(&["app:1"]), "docker.io/library/app:1").await.unwrap();
+        fetched.add(&image(&["app:1"]), "docker.io/library/app:1", true).await.unwrap();
         assert!(is_collectable(&["app:1"]).await && !is_collectable(&["app:1", "mine:1"]).await);
     }
 
@@ -119,7 +127,7 @@ mod tests {
     async fn marking_an_image_as_needed_resets_its_idle_time() {
         let dir = tempfile::tempdir().unwrap();
         let (fetched, image) = (FetchedImages::new(dir.path()), image(&[]));
-        fetched.add(&image, "app:1").await.unwrap();
+        fetched.add(&image, "app:1", false).await.unwrap();
         File::open(fetched.dir.join(image.id.hex())).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
         let is_old = async || fetched.get(&image).await.unwrap().idle > Duration::from_hours(24);
         assert!(is_old().await);

@@ -51,6 +51,13 @@ impl Disk {
         ]))
     }
 
+    /// Returns the size and the used space in bytes. If a larger share of the inodes is in use, that share counts.
+    pub fn usage(&self) -> (u64, u64) {
+        let [bytes, inodes] = self.0;
+        let by_inodes = bytes.size / 1000 * inodes.share(inodes.size.saturating_sub(inodes.free));
+        (bytes.size, bytes.size.saturating_sub(bytes.free).max(by_inodes))
+    }
+
     pub fn is_nearly_full(&self) -> bool {
         self.0.iter().any(|capacity| capacity.is_short())
     }
