@@ -293,7 +293,8 @@ impl Agent {
                 (*id, status)
             })
             .collect();
-        if statuses.is_empty() {
+        // The leader waits for the first report of a session before it trusts a node that was down.
+        if statuses.is_empty() && self.number > 0 {
             return None;
         }
         self.number = number;

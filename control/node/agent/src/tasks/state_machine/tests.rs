@@ -370,7 +370,7 @@ fn recovered_task_resumes_from_state_reported_by_runtime() {
             Running,
             None,
             Step::Report(Report {
-                state: Failed,
+                state: TaskState::Failed,
                 message: "lost",
                 err: LOST.to_owned(),
                 cause: Some(TaskCause::Exited),
