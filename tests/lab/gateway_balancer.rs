@@ -156,7 +156,8 @@ fn readiness_follows_the_node_and_not_the_managers() {
     let wait = |expected| [80, 8099].map(|port| wait_readiness(&lab, 2, port, expected));
     wait("ready");
     lab.fault(&["partition", "n1", "n2"]);
-    wait("the node reaches no task");
+    wait_readiness(&lab, 2, 8099, "the node reaches no task");
+    wait_readiness(&lab, 2, 80, "connection refused");
     lab.fault(&["heal"]);
     wait("ready");
 
@@ -177,6 +178,7 @@ fn readiness_follows_the_node_and_not_the_managers() {
     kill(pid(&lab, 2, "gateway").unwrap(), Signal::SIGKILL).unwrap();
     lab.fault(&["start", "n2"]);
     wait("the gateway has not received its keys");
+    wait_readiness(&lab, 2, 443, "connection refused");
     reboot(&lab, "n2");
     wait("connection refused");
     lab.fault(&["start", "n1"]);

@@ -48,6 +48,7 @@ mod gateway_certificates;
 mod gateway_clients;
 mod gateway_guide;
 mod gateway_process;
+mod gateway_stale;
 mod gateway_updates;
 mod grpc;
 mod harness;

@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use mesh_agent::agent;
 use mesh_agent::handle::{AgentHandle, Inbox, channel};
 use mesh_agent::helpers::encryption::{self, Encryption, KeyRingFile};
+use mesh_agent::helpers::gateway;
 use mesh_agent::helpers::proxy_reports::ProxyReader;
 use mesh_agent::host::image_gc::ImageCollector;
 use mesh_agent::host::pressure::PressureMonitor;
@@ -165,6 +166,7 @@ impl ActiveNode {
         let (session_state, session, end_session) = spawn_session(settings, managers.clone(), saved);
         essential::spawn("role writer", membership_file.clone().follow(agent.role_spec.clone()));
         track_managers(&membership_file, &tls, &managers, &session_state, &agent_cancel);
+        confirm_gateway(config, &agent, &session_state);
         let renewing = CertificateRenewer {
             keys: keys.clone(),
             files: state.identity(),
@@ -271,7 +273,7 @@ impl ActiveNode {
         self.network.encryption.clone()
     }
 
-    pub fn gateway(&self) -> &mesh_agent::helpers::gateway::Gateway {
+    pub fn gateway(&self) -> &gateway::Gateway {
         &self.network.gateway
     }
 
@@ -414,6 +416,12 @@ fn track_managers(
     let listening =
         RediscoveryListener { membership_file: file.clone(), tls: tls.clone(), managers: managers.clone() };
     essential::spawn("manager rediscovery", listening.run(session.clone(), stop.clone()));
+}
+
+/// Confirms to the gateway that its table is current, whenever the node has a session.
+fn confirm_gateway(config: &Config, agent: &AgentHandle, session: &watch::Receiver<SessionState>) {
+    let work = gateway::confirmation::run(gateway::socket(&config.run_dir), agent.clone(), session.clone());
+    essential::spawn("gateway confirmations", work);
 }
 
 /// Reports the node's volumes to the leader until `stop` is cancelled.

@@ -107,8 +107,14 @@ struct Server {
 }
 
 impl Service for Server {
-    const SANDBOX: Sandbox =
-        Sandbox { user: 65_531, memory: 1 << 30, connects: true, half_closes: false, uses_bpf_maps: true };
+    const SANDBOX: Sandbox = Sandbox {
+        user: 65_531,
+        memory: 1 << 30,
+        connects: true,
+        listens: false,
+        half_closes: false,
+        uses_bpf_maps: true,
+    };
     const THREADS: RangeInclusive<usize> = 2..=2;
 
     type Helper = Launch;

@@ -44,6 +44,7 @@ impl Service for Server {
         user: 65_533,
         memory: 512 << 20,
         connects: false,
+        listens: false,
         half_closes: false,
         uses_bpf_maps: false,
     };

@@ -38,7 +38,7 @@ pub(crate) use self::caller::{Alias, Caller, Client};
 use self::health::Outcome;
 pub(crate) use self::meter::Meter;
 pub use self::meter::Subscription;
-pub(crate) use self::pool::{Lease, Task, open_connections};
+pub(crate) use self::pool::{CONNECT_TIMEOUT, Lease, Task, open_connections};
 pub(crate) use self::profile::Profile;
 pub(crate) use self::record::Record;
 pub(crate) use self::upload::{Upload, UploadError};

@@ -6,6 +6,7 @@
 //! ```
 
 mod auth;
+mod availability;
 pub mod client;
 mod compress;
 mod connection;
@@ -18,6 +19,7 @@ pub mod server;
 mod sockets;
 mod tls;
 
+use std::io;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 
@@ -27,6 +29,7 @@ use mesh_helper::server::Drain;
 use mesh_policy::PolicyCount;
 use tokio::net::TcpListener;
 
+use self::availability::Availability;
 use self::protocol::{Status, Update};
 use self::routes::Routes;
 use crate::forward::{Profile, Subscription};
@@ -41,6 +44,7 @@ pub struct Gateway {
     configuring: Mutex<()>,
     shared: Shared,
     checks: readiness::Checks,
+    availability: Availability,
 }
 
 impl Gateway {
@@ -50,6 +54,7 @@ impl Gateway {
             routes: Arc::default(),
             configuring: Mutex::default(),
             checks: readiness::Checks::default(),
+            availability: Availability::default(),
             shared: Shared::new(Profile::GATEWAY),
         })
     }
@@ -59,7 +64,18 @@ impl Gateway {
         let _ordered = lock(&self.configuring);
         let routes = Arc::new(self.routes.load().updated(update));
         self.routes.store(Arc::clone(&routes));
+        self.availability.configure(&routes);
         Status { notice: self.checks.notice(), ..routes.status() }
+    }
+
+    /// Records that the table is current. The gateway is stale if meshd stops calling this.
+    pub fn confirm(&self) {
+        self.availability.confirm();
+    }
+
+    /// Makes both ports refuse connections while the gateway is stale and has no working task. Never returns.
+    pub async fn monitor(&self) {
+        self.availability.monitor(&self.routes).await;
     }
 
     /// Returns the verdicts of `mesh.clients` for all services.
@@ -78,27 +94,56 @@ impl Gateway {
             Ok(tls) => (http.local_addr().ok() != https.local_addr().ok()).then_some(tls),
             Err(error) => return tracing::error!(%error, "cannot configure TLS"),
         };
-        let work = async { tokio::join!(self.accept(http, None, &drain), self.accept(https, tls, &drain)) };
+        let work =
+            async { tokio::try_join!(self.listen(http, None, &drain), self.listen(https, tls, &drain)) };
         let routes = Arc::clone(&self.routes);
         self.shared.maintain(move || {
             routes.load().services.values().for_each(|it| it.balancer.close_idle_connections());
         });
-        drain.until_stopped(work).await;
+        if let Some(Err(error)) = drain.until_stopped(work).await {
+            tracing::error!(%error, "cannot open or close a port of the gateway");
+        }
+    }
+
+    /// Accepts or refuses the connections to one port. Returns only if the socket cannot be changed.
+    async fn listen(
+        self: &Arc<Self>,
+        mut listener: TcpListener,
+        tls: Option<Arc<rustls::ServerConfig>>,
+        drain: &Drain,
+    ) -> io::Result<()> {
+        let (is_tls, port) = (tls.is_some(), listener.local_addr()?.port());
+        loop {
+            // Tokio never forgets that a registered socket was shut down, which a predecessor may have done too.
+            let socket = listener.into_std()?;
+            if self.availability.refuses(is_tls) {
+                sockets::refuse(&socket)?;
+                tracing::warn!(port, "refusing connections, because the gateway lacks keys or working tasks");
+                self.availability.wait_for(is_tls, false).await;
+                tracing::info!(port, "accepting connections again");
+            }
+            sockets::resume(&socket)?;
+            listener = TcpListener::from_std(socket)?;
+            tokio::select! {
+                () = self.accept(&listener, tls.as_ref(), drain) => {}
+                () = self.availability.wait_for(is_tls, true) => {}
+            }
+        }
     }
 
     async fn accept(
         self: &Arc<Self>,
-        listener: TcpListener,
-        tls: Option<Arc<rustls::ServerConfig>>,
+        listener: &TcpListener,
+        tls: Option<&Arc<rustls::ServerConfig>>,
         drain: &Drain,
     ) {
         loop {
-            let (stream, peer) = self.shared.accept(&listener).await;
+            let (stream, peer) = self.shared.accept(listener).await;
             // A task that calls its own node counts as that node, as it does on all other nodes.
             let is_task = peer.ip().to_canonical() == Ipv4Addr::from(TASK_CLIENT.get());
             let peer = if is_task { stream.local_addr().unwrap_or(peer) } else { peer };
             let permit = self.shared.clients.admit(peer.ip().to_canonical(), drain.clone());
-            tokio::spawn(connection::serve(Arc::clone(self), stream, permit, tls.clone()));
+            tokio::spawn(connection::serve(Arc::clone(self), stream, permit, tls.cloned()));
         }
     }
 }

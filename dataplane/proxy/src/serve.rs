@@ -40,7 +40,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between checks of the memory in use, and the delay after a failed `accept`.
 const TICK: Duration = Duration::from_millis(50);
 /// Maximum number of connections waiting to be accepted. The kernel limits it to `net.core.somaxconn`.
-const BACKLOG: i32 = 65_535;
+pub const BACKLOG: i32 = 65_535;
 /// The probes that detect a vanished client within two minutes.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_mins(1))

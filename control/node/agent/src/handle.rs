@@ -153,6 +153,13 @@ pub struct AgentHandle {
 }
 
 impl AgentHandle {
+    /// Waits until the agent's event loop responds, or has ended.
+    pub async fn ping(&self) {
+        let (reply, response) = oneshot::channel();
+        drop(self.events.send(Event::Ping(reply)));
+        let _has_ended = response.await;
+    }
+
     /// Returns the end of this node's hold of `service`, in `CLOCK_MONOTONIC` nanoseconds. It may have passed.
     pub async fn hold_deadline(&self, service: ServiceId, scope: HoldScope) -> Option<u64> {
         let (reply, deadline) = oneshot::channel();

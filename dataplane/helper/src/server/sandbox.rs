@@ -15,6 +15,7 @@ use crate::FILE_SIZE_MAX;
 
 /// The rights and limits of a confined helper.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the rights are independent")]
 pub struct Sandbox {
     /// The UID and GID, which no other helper may have. Debian and systemd leave 65520 to 65533 unassigned. Avoid
     /// 65532, which distroless images use.
@@ -23,6 +24,8 @@ pub struct Sandbox {
     pub memory: u64,
     /// Whether the helper may open outgoing TCP and UDP connections.
     pub connects: bool,
+    /// Whether the helper may call listen(2) and set `SO_REUSEADDR`, to reopen a listener that it has shut down.
+    pub listens: bool,
     /// Whether the helper may call shutdown(2), except on its standard streams. It cannot call recvmsg(2) then.
     pub half_closes: bool,
     /// Whether the helper may access the entries of the BPF maps that it has already opened.
@@ -85,8 +88,14 @@ mod needs_root {
 
     use super::*;
 
-    const SANDBOX: Sandbox =
-        Sandbox { user: 65_520, memory: 64 << 20, connects: true, half_closes: true, uses_bpf_maps: true };
+    const SANDBOX: Sandbox = Sandbox {
+        user: 65_520,
+        memory: 64 << 20,
+        connects: true,
+        listens: false,
+        half_closes: true,
+        uses_bpf_maps: true,
+    };
 
     fn attack(directory: &Path) {
         let (mut journal, _reader) = UnixStream::pair().unwrap();

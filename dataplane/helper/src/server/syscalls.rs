@@ -112,6 +112,10 @@ pub fn restrict(sandbox: &Sandbox) -> seccompiler::Result<()> {
             }
         }
     }
+    if sandbox.listens {
+        allow(libc::SYS_listen, &[(0, Gt, libc::STDERR_FILENO)])?;
+        allow(libc::SYS_setsockopt, &[(1, Eq, libc::SOL_SOCKET), (2, Eq, libc::SO_REUSEADDR)])?;
+    }
     if sandbox.half_closes {
         allow(libc::SYS_shutdown, &[(0, Gt, libc::STDERR_FILENO)])?;
     }

@@ -1,6 +1,7 @@
 //! Shares a service's [`Members`] and its retry budget among concurrent requests.
 
 use std::collections::HashSet;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -60,6 +61,16 @@ impl Balancer {
         self.hold.set(upstream.hold_until);
         members.update(&upstream, Instant::now());
         self.options.store(upstream.requests.into());
+    }
+
+    /// Returns the addresses of the tasks that get new requests.
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        lock(&self.members).serving().map(|task| task.address).collect()
+    }
+
+    /// Returns whether requests wait for a replacement task.
+    pub fn is_held(&self) -> bool {
+        self.hold.is_active()
     }
 
     pub fn close_idle_connections(&self) {

@@ -41,6 +41,10 @@ impl Hold {
         self.until.send_if_modified(|old| std::mem::replace(old, until) != until);
     }
 
+    pub fn is_active(&self) -> bool {
+        self.until.borrow().and_then(time_until).is_some()
+    }
+
     pub fn waiter(&self, target: Target<'_>) -> Waiter<'_> {
         Waiter { hold: self, client: fold(target.client), may_wait: target.may_wait, is_admitted: false }
     }

@@ -86,6 +86,11 @@ impl Members {
         self.all.iter().map(|it| &it.task)
     }
 
+    /// Returns the tasks that are not draining.
+    pub fn serving(&self) -> impl Iterator<Item = &Arc<Task>> {
+        self.all.iter().filter(|it| it.role != Role::Draining).map(|it| &it.task)
+    }
+
     pub fn health(&mut self, task: u64) -> Option<&mut Health> {
         self.all.iter_mut().find(|it| it.task.id == task).map(|it| &mut it.health)
     }

@@ -33,7 +33,7 @@ use super::{
 use crate::lock;
 
 /// Maximum time for the TCP handshake, and for the TLS handshake. It allows for two lost SYN segments.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 /// Maximum time for an HTTP/2 server's settings, as in gRPC's clients.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for which a connection is reused. A request that meets the server's own idle timeout cannot safely be repeated,
@@ -68,7 +68,7 @@ pub(crate) struct Task {
     pub id: u64,
     pub name: Arc<str>,
     pub version: u64,
-    address: IpAddr,
+    pub address: IpAddr,
     /// `None` once the task has been removed.
     role: watch::Sender<Option<Role>>,
     in_flight: AtomicUsize,

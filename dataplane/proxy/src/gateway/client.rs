@@ -42,6 +42,9 @@ pub enum Request {
     Keys,
     #[n(3)]
     PolicyCounts,
+    /// Confirms that the table is current. The reply is [`Reply::End`].
+    #[n(4)]
+    Confirm,
 }
 
 /// A reply from the gateway.
@@ -86,7 +89,7 @@ impl Launch {
 
 impl Helper for Launch {
     const NAME: &str = "gateway";
-    const PROTOCOL: u16 = 3;
+    const PROTOCOL: u16 = 4;
     const STANDBY: Option<fn(Location) -> Self> = Some(Self);
     const HANDOVER_DRAIN: Duration = DRAIN_LIMIT;
 
@@ -142,6 +145,11 @@ pub async fn policy_counts(control: &Path) -> Result<Vec<PolicyCount>, Error> {
         Err(Error::Connect { .. }) => Ok(Vec::new()),
         Err(error) => Err(error),
     }
+}
+
+/// Confirms to the gateway at `control` that its table is current. Fails if no gateway responds.
+pub async fn confirm(control: &Path) -> Result<(), Error> {
+    Connection::<Launch>::connect(control).await?.request(&Request::Confirm).await.map(drop)
 }
 
 /// Applies `later` to the `complete` update.

@@ -1,6 +1,5 @@
 //! Serves one client connection: the PROXY protocol, TLS and HTTP.
 
-use std::future::pending;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -45,9 +44,11 @@ pub async fn serve(
         let connection =
             Arc::new(Connection { gateway: Arc::clone(&gateway), permit: Arc::clone(&permit), is_tls });
         let respond = |request| Arc::clone(&connection).respond(request);
+        // The client must reconnect to find another gateway.
+        let refused = || gateway.availability.wait_for(is_tls, true);
         match stream {
-            Stream::Plain(stream) => _ = Box::pin(http(stream, &permit, pending(), respond)).await,
-            Stream::Tls(stream) => _ = Box::pin(http(stream, &permit, pending(), respond)).await,
+            Stream::Plain(stream) => _ = Box::pin(http(stream, &permit, refused(), respond)).await,
+            Stream::Tls(stream) => _ = Box::pin(http(stream, &permit, refused(), respond)).await,
             Stream::Fallback(stream, hello) => Box::pin(pass_on(&gateway, stream, hello, &permit)).await?,
         }
         Some(())

@@ -82,6 +82,9 @@ pub struct Settings {
     /// The reason why the readiness URL fails.
     #[n(6)]
     pub unready: Option<Unready>,
+    /// Whether meshd has lost the certificates and secrets, and waits for a manager to send them.
+    #[n(7)]
+    pub awaits_keys: bool,
 }
 
 /// The routes and tasks of one service.

@@ -37,6 +37,9 @@ pub enum Unready {
     #[n(6)]
     #[error("the gateway is stopping")]
     GatewayStopping,
+    #[n(7)]
+    #[error("the gateway is stale and reaches no task")]
+    Stale,
 }
 
 /// The time of the last successful check.

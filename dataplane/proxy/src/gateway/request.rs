@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use super::Gateway;
 use super::compress::{compress, mark_tag, unmark_tags};
 use super::forwarded::{self, Origin, is_alias};
+use super::readiness::Unready;
 use super::routes::{Entry, Service};
 use crate::forward::{self, Client, Record, Target, Upload, headers};
 use crate::report::Edge;
@@ -74,7 +75,8 @@ impl<'a> Router<'a> {
         self.exchange.check_support()?;
         if self.exchange.head.uri.path() == READINESS_PATH {
             let gateway = &self.connection.gateway;
-            return Ok(gateway.checks.respond(gateway.routes.load().settings.unready));
+            let stale = gateway.availability.is_stranded().then_some(Unready::Stale);
+            return Ok(gateway.checks.respond(gateway.routes.load().settings.unready.or(stale)));
         }
         let host = take_authority(&mut self.exchange.head).ok_or(Refusal::Host)?.host().parse::<Host>().ok();
         headers::prepare_request(&mut self.exchange.head, &self.exchange.upload);

@@ -1,7 +1,7 @@
 //! The gateway's table, parsed and indexed for requests.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::UNIX_EPOCH;
 
@@ -226,6 +226,34 @@ impl Routes {
             certificates: missing.chain(self.certificate_errors.clone()).collect(),
             ..Status::default()
         }
+    }
+
+    /// Returns for the HTTP port and for the HTTPS port whether it can serve nothing until the keys arrive.
+    pub fn ports_without_keys(&self) -> [bool; 2] {
+        let Fallback { http, https, .. } = self.fallback.as_ref().map(|(_, it)| *it).unwrap_or_default();
+        // An enabled route serves plain HTTP, or redirects to HTTPS.
+        let serves_http = http.is_some()
+            || !self.settings.challenges.is_empty()
+            || self.hosts.values().flatten().any(|entry| entry.route.disabled.is_none());
+        [serves_http, https.is_some()].map(|serves| self.settings.awaits_keys && !serves)
+    }
+
+    /// Returns the routed ports of all tasks that get requests. Returns `None` if the gateway is useful without them,
+    /// because a service only redirects or waits for a restart, or because the process serves only the readiness URL.
+    pub fn needed_backends(&self) -> Option<BTreeSet<SocketAddr>> {
+        let mut backends = BTreeSet::new();
+        for service in self.services.values() {
+            let routing = &service.source.routing;
+            let only_redirects =
+                routing.fallback.is_none() && routing.routes.iter().all(|it| it.options.redirect.is_some());
+            if only_redirects || service.balancer.is_held() {
+                return None;
+            }
+            for address in service.balancer.addresses() {
+                backends.extend(routing.ports().map(|port| SocketAddr::new(address, port)));
+            }
+        }
+        (!self.services.is_empty()).then_some(backends)
     }
 
     /// Returns the tasks and the protocol of an authentication service, if the gateway may connect to it.

@@ -50,8 +50,14 @@ struct Server {
 }
 
 impl Service for Server {
-    const SANDBOX: Sandbox =
-        Sandbox { user: 65_529, memory: 1 << 30, connects: true, half_closes: true, uses_bpf_maps: false };
+    const SANDBOX: Sandbox = Sandbox {
+        user: 65_529,
+        memory: 1 << 30,
+        connects: true,
+        listens: true,
+        half_closes: true,
+        uses_bpf_maps: false,
+    };
     const THREADS: RangeInclusive<usize> = 1..=8;
 
     type Helper = Launch;
@@ -67,7 +73,10 @@ impl Service for Server {
         drain.spawn("gateway listeners", async move {
             // Connections wait in the backlog until the first table arrives. Without routes, they would fail.
             if pending.until_stopped(configured.notified()).await.is_some() {
-                gateway.serve(listeners.0, listeners.1, pending).await;
+                tokio::select! {
+                    () = Arc::clone(&gateway).serve(listeners.0, listeners.1, pending) => {}
+                    () = gateway.monitor() => {}
+                }
             }
         });
         Ok(server)
@@ -92,6 +101,10 @@ impl Service for Server {
             }
             Request::Measure(query) => vec![Reply::Measured(self.gateway.measure(query, session))],
             Request::PolicyCounts => vec![Reply::PolicyCounts(self.gateway.policy_counts())],
+            Request::Confirm => {
+                self.gateway.confirm();
+                vec![Reply::End]
+            }
             Request::Keys => {
                 let Update { services, certificates, .. } = self.table.lock().await.clone();
                 let secrets: BTreeMap<_, _> =

@@ -1,10 +1,12 @@
-//! Opens the gateway's listening sockets.
+//! Opens the gateway's listening sockets, and makes them refuse connections.
 
 use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener};
 
 use mesh_helper::{Error, Location};
-use socket2::{Domain, Socket, Type};
+use socket2::{Domain, SockRef, Socket, Type};
+
+use crate::serve::BACKLOG;
 
 /// Binds the HTTP port and the HTTPS port on all IPv4 and IPv6 addresses. Without an HTTPS port, returns the
 /// readiness port twice. Fails if a port is in use.
@@ -41,4 +43,21 @@ fn bind_port(port: u16) -> io::Result<Socket> {
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     Ok(socket)
+}
+
+/// Stops listening, so that the kernel responds to each SYN with a reset. Established connections continue. The socket
+/// stays bound, and without `SO_REUSEADDR` it keeps other processes from binding the port.
+pub(super) fn refuse(listener: &TcpListener) -> io::Result<()> {
+    let socket = SockRef::from(listener);
+    socket.set_reuse_address(false)?;
+    // A predecessor may have handed over a socket that already refuses connections.
+    if socket.is_listener()? { socket.shutdown(Shutdown::Read) } else { Ok(()) }
+}
+
+/// Reverts [`refuse`]. Has no effect on a socket that is listening.
+pub(super) fn resume(listener: &TcpListener) -> io::Result<()> {
+    let socket = SockRef::from(listener);
+    // Without the option, the socket would conflict with its own earlier connections.
+    socket.set_reuse_address(true)?;
+    socket.listen(BACKLOG)
 }

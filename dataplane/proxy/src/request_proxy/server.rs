@@ -42,8 +42,14 @@ fn listen(address: SocketAddr) -> io::Result<Descriptors> {
 struct Server(Arc<RequestProxy>);
 
 impl Service for Server {
-    const SANDBOX: Sandbox =
-        Sandbox { user: 65_528, memory: 1 << 30, connects: true, half_closes: true, uses_bpf_maps: false };
+    const SANDBOX: Sandbox = Sandbox {
+        user: 65_528,
+        memory: 1 << 30,
+        connects: true,
+        listens: false,
+        half_closes: true,
+        uses_bpf_maps: false,
+    };
     const THREADS: RangeInclusive<usize> = 1..=8;
 
     type Helper = Launch;

@@ -2,6 +2,7 @@
 #![cfg(test)]
 
 mod access;
+mod availability;
 mod balancing;
 mod differential;
 mod hold;

@@ -44,7 +44,12 @@ pub async fn listen(address: impl tokio::net::ToSocketAddrs) -> (TcpListener, So
 
 impl World {
     pub async fn new() -> Self {
-        let ((plain, http), (tls, https)) = (listen("127.0.0.1:0").await, listen("127.0.0.1:0").await);
+        let any = SocketAddr::from(([127, 0, 0, 1], 0));
+        Self::at(any, any).await
+    }
+
+    pub async fn at(http: SocketAddr, https: SocketAddr) -> Self {
+        let ((plain, http), (tls, https)) = (listen(http).await, listen(https).await);
         let (gateway, drain) = (Gateway::new(), Drain::default());
         tokio::spawn(Arc::clone(&gateway).serve(plain, tls, drain.clone()));
         let mut world = Self { gateway, table: Table::default(), http, https, drain, applied: None };

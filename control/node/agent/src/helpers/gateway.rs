@@ -5,6 +5,7 @@
 //! and it finishes its requests. The leader keeps the gateway's address for as long as the node reports a status
 //! (`allocate/gateway_network.rs` in `mesh_core`).
 
+pub mod confirmation;
 pub mod desired;
 mod process;
 
@@ -139,9 +140,10 @@ impl Gateway {
                 }
             };
         }
-        let table =
+        let mut table =
             state.keys.as_ref().map_or_else(|| desired.table.clone(), |keys| keys.complete(&desired.table));
-        let unready = unready.or((desired.is_restored && table.lacks_keys()).then_some(Unready::NoKeys));
+        table.settings.awaits_keys = desired.is_restored && table.lacks_keys();
+        let unready = unready.or(table.settings.awaits_keys.then_some(Unready::NoKeys));
         let launch = Launch::new(state.routes.control.clone(), desired.ports, self.netns.clone());
         state.routes.publish(launch, table, unready).await;
         unready

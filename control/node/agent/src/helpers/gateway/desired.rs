@@ -103,7 +103,7 @@ impl GatewayRenderer {
             proxy_protocol: view.proxy_protocol,
             nodes: if view.trusted_proxies.is_empty() { Vec::new() } else { node_addresses(set) },
             challenges: set.challenges.clone().into_iter().collect(),
-            unready: None,
+            ..Settings::default()
         };
         self.desired = Some(DesiredGateway {
             ports: [view.http_port, view.https_port],
