@@ -1,9 +1,11 @@
 //! Tests the detection of a node's address, and nodes whose address changes.
 
+use std::fs;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use crate::harness::Lab;
+use crate::harness::{Lab, bin};
 use crate::ingress::task_ids;
 use crate::traffic::whoami;
 
@@ -53,6 +55,40 @@ fn worker_and_single_manager_recover_from_address_change() {
     run(&lab, 1, "ip address add 192.0.2.121/24 dev eth0");
     lab.must("swarm init --force-new-cluster --advertise-addr 192.0.2.121");
     wait_at(&lab, 1, 121);
+    assert_eq!(task_ids(&lab, "web"), tasks);
+}
+
+#[test]
+#[ignore = "slow"]
+fn nodes_follow_their_address_to_another_interface() {
+    // n2 joins again without the lab's `--advertise-addr`, so that it detects its address.
+    let dir = tempfile::tempdir().unwrap();
+    let boot = dir.path().join("boot");
+    let script = r#"#!/bin/bash
+        for flag; do shift; [[ $flag == --advertise-addr=* ]] || set -- "$@" "$flag"; done
+        exec "${0%/*}/meshd" "$@""#;
+    fs::copy(bin().join("meshd"), dir.path().join("meshd")).unwrap();
+    fs::write(&boot, script).unwrap();
+    fs::set_permissions(&boot, fs::Permissions::from_mode(0o755)).unwrap();
+    let lab = Lab::with_env("bridged", &["--nodes=2"], &[("MESH_MESHD", boot.to_str().unwrap())]);
+    lab.ctl_on(2, &["swarm", "leave"]).ok();
+    lab.must("node rm --force n2");
+    let token = lab.must("swarm join-token -q worker");
+    lab.ctl_on(2, &["swarm", "join", "--token", token.trim(), "192.0.2.11"]).ok();
+    create_web(&lab);
+    let tasks = task_ids(&lab, "web");
+    // The first two moves keep the address, the next two keep the subnet, and only the route remains in the last one.
+    for (bridge, (node, host, prefix)) in
+        [(2, 12, 24), (1, 11, 24), (2, 112, 24), (1, 111, 24), (2, 122, 32)].into_iter().enumerate()
+    {
+        let script = format!(
+            "ip -4 address flush to 192.0.2.0/24
+            ip link add br{bridge} up type bridge; ip link set eth0 master br{bridge}
+            ip address add 192.0.2.{host}/{prefix} dev br{bridge}; ip route replace 192.0.2.0/24 dev br{bridge}"
+        );
+        run(&lab, node, &script);
+        wait_at(&lab, node, host);
+    }
     assert_eq!(task_ids(&lab, "web"), tasks);
 }
 

@@ -7,9 +7,10 @@ use std::net::Ipv4Addr;
 
 use mesh_agent::host::node_description::Describer;
 use mesh_agent::session::NodeAddresses;
+use mesh_core::spec::Role;
 use tokio::sync::watch;
 
-use crate::addresses::local_addresses;
+use crate::addresses::{connection_source, local_addresses};
 use crate::error::DaemonError;
 use crate::membership_file::MembershipFile;
 use crate::state::Membership;
@@ -51,12 +52,19 @@ impl AddressFollower {
 
     async fn update(&self) -> Result<(), DaemonError> {
         let machine = local_addresses().await?;
-        let saved = self.membership_file.now().addresses();
+        let membership = self.membership_file.now();
+        let saved = membership.addresses();
+        // A manager stays on its network, because the workers may not reach it on another one.
+        let is_lost =
+            membership.role == Role::Worker && saved.clone().follow(&machine).needs_detection(&machine);
+        let source = if is_lost { connection_source(&membership.managers).await } else { None };
         // Skip the write lock in the common case, because another writer can hold it while the disk hangs.
-        let saving = if saved.clone().follow(&machine) == saved {
+        let saving = if saved.clone().follow_route(source, &machine) == saved {
             Ok(())
         } else {
-            self.membership_file.change(|it| it.set_addresses(it.addresses().follow(&machine))).await
+            self.membership_file
+                .change(|it| it.set_addresses(it.addresses().follow_route(source, &machine)))
+                .await
         };
         // If the new address could not be saved, report that the node has lost its old address.
         let now = self.membership_file.now().addresses();

@@ -10,7 +10,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use mesh_rpc::MANAGEMENT_PORT;
 use serde::{Deserialize, Serialize};
 
-pub use self::host::{Host, LocalAddress, Rank, local_addresses, look_up, look_up_all, route_source};
+pub use self::host::{
+    Host, LocalAddress, Rank, connection_source, local_addresses, look_up, look_up_all, route_source,
+};
 use self::host::{candidates, is_link_local, reachable};
 use crate::config::{Config, listen_addr};
 use crate::error::DaemonError;
@@ -94,17 +96,21 @@ impl Origin {
     ///
     /// Returns the requested address (or `default` if none was requested) if the host has that address. Otherwise
     /// returns `current`, unless `current` has disappeared and its interface now has exactly one usable address. In
-    /// that case, returns the interface's new address. Only addresses of the same family count. An interface commonly
-    /// has several IPv6 addresses, of which the first is used.
+    /// that case, returns the interface's new address. Failing that, returns the host's only address in the subnet of
+    /// `current`. Only addresses of the same family count. An interface commonly has several IPv6 addresses, of which
+    /// the first is used.
     fn follow(&mut self, current: IpAddr, default: Option<IpAddr>, machine: &[LocalAddress]) -> IpAddr {
         let family: Vec<_> =
             machine.iter().filter(|it| it.address.is_ipv4() == current.is_ipv4()).cloned().collect();
         let parse = |text: &String| parse_reachable("", text, &family).ok().map(|(address, _)| address);
         let preferred = self.requested.as_ref().map_or(default, parse);
-        let mut successors = family.iter().filter(|local| {
-            local.rank != Rank::Excluded && self.interface.as_ref() == Some(&local.interface)
+        let unique = |is_successor: &dyn Fn(&LocalAddress) -> bool| {
+            let mut found = family.iter().filter(|local| local.rank != Rank::Excluded && is_successor(local));
+            found.next().filter(|_| current.is_ipv6() || found.next().is_none())
+        };
+        let successor = self.interface.as_ref().and_then(|interface| {
+            unique(&|it| it.interface == *interface).or_else(|| unique(&|it| it.subnet.contains(&current)))
         });
-        let successor = successors.next().filter(|_| current.is_ipv6() || successors.next().is_none());
         let known = preferred.into_iter().chain([current]).find_map(|address| assigned(address, machine));
         let Some(found) = known.or(successor) else { return current };
         self.interface = Some(found.interface.clone());
@@ -180,7 +186,7 @@ impl Addresses {
     }
 
     /// Returns the addresses to use, given the host's current addresses in `machine`. If an address has disappeared and
-    /// its interface now has exactly one address, that address replaces it. Otherwise the old address is kept.
+    /// its interface or its subnet now has exactly one address, that address replaces it. Otherwise the old one is kept.
     #[must_use]
     pub fn follow(mut self, machine: &[LocalAddress]) -> Self {
         let Origins { listen, advertise, data_path } = &mut self.origins;
@@ -198,6 +204,28 @@ impl Addresses {
         }
         self.data_path = data_path.follow(self.data_path, default, machine);
         self
+    }
+
+    /// Returns whether the host has lost an advertise address that was detected instead of specified by the user.
+    pub fn needs_detection(&self, machine: &[LocalAddress]) -> bool {
+        self.origins.advertise.requested.is_none()
+            && self.listen.ip().is_unspecified()
+            && assigned(self.advertise, machine).is_none()
+    }
+
+    /// Calls [`Self::follow`]. If the result [needs detection](Self::needs_detection), takes `source` on any interface.
+    /// `source` is the local address of a connection to a manager.
+    #[must_use]
+    pub fn follow_route(self, source: Option<IpAddr>, machine: &[LocalAddress]) -> Self {
+        let mut addresses = self.follow(machine);
+        let is_usable = |it: &&LocalAddress| {
+            it.rank != Rank::Excluded && it.address.is_ipv4() == addresses.advertise.is_ipv4()
+        };
+        let source = source.and_then(|it| assigned(it, machine)).filter(is_usable);
+        if let Some(local) = source.filter(|_| addresses.needs_detection(machine)) {
+            addresses.advertise = local.address;
+        }
+        addresses.follow(machine)
     }
 
     /// Returns the addresses at which other nodes should try to reach this node's tunnel. A data path address that the

@@ -1,12 +1,15 @@
 //! Lists the host's addresses, and detects the address to advertise if the user has specified none.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
 
 use futures_util::future::join_all;
+use ipnet::IpNet;
 use mesh_core::encryption::is_assigned_number;
 use mesh_dataplane::netlink::{Link, LinkKind, Netlink, NetlinkError};
 use mesh_dataplane::netns::Netns;
-use tokio::net::{UdpSocket, lookup_host};
+use tokio::net::{TcpStream, UdpSocket, lookup_host};
+use tokio::time::timeout;
 
 use crate::error::DaemonError;
 
@@ -15,6 +18,9 @@ const DOCKER_NETWORK_ID_LEN: usize = 12;
 
 /// Maximum number of addresses of each family that a node reports for its tunnel, or uses from one DNS name.
 const PER_FAMILY_MAX: usize = 4;
+
+/// Maximum time that [`connection_source`] waits for a manager.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Name prefixes of the bridges behind which other programs run containers and virtual machines.
 const GUEST_BRIDGES: [&str; 6] = ["cni", "incusbr", "lxcbr", "lxdbr", "podman", "virbr"];
@@ -38,20 +44,22 @@ pub struct LocalAddress {
     /// Interface name, such as `eth0`.
     pub interface: String,
     pub address: IpAddr,
+    pub subnet: IpNet,
     pub rank: Rank,
     /// Whether the interface is up and has carrier.
     pub has_carrier: bool,
 }
 
 impl LocalAddress {
-    pub(super) fn new(link: &Link, address: IpAddr) -> Self {
+    pub(super) fn new(link: &Link, net: IpNet) -> Self {
+        let address = net.addr();
         let is_internal = link.name == "lo" || link.name.starts_with("mesh-") || is_docker_bridge(&link.name);
         let rank = match &link.kind {
             _ if is_internal || !link.up || address.is_loopback() || is_link_local(address) => Rank::Excluded,
             LinkKind::Other(kind) if kind.is_empty() => Rank::Physical,
             _ => Rank::Virtual,
         };
-        Self { interface: link.name.clone(), address, rank, has_carrier: link.carrier }
+        Self { interface: link.name.clone(), address, subnet: net.trunc(), rank, has_carrier: link.carrier }
     }
 }
 
@@ -84,7 +92,7 @@ async fn read_addresses() -> Result<Vec<LocalAddress>, NetlinkError> {
                 && let Some(link) = netlink.link_at(index).await?
                 && !(link.name == "lo" && is_assigned_number(address))
             {
-                let local = LocalAddress::new(&link, address);
+                let local = LocalAddress::new(&link, net);
                 let rank = if unstable.contains(&address) { Rank::Excluded } else { local.rank };
                 found.push(LocalAddress { rank, ..local });
             }
@@ -117,6 +125,14 @@ pub async fn route_source(remotes: &[String]) -> Option<IpAddr> {
         }
     }
     None
+}
+
+/// Returns the local address of a TCP connection to one of `managers`, or `None` if none accepts a connection. A route
+/// alone proves nothing, because the default route also covers a private network whose interface has failed.
+pub async fn connection_source(managers: &[SocketAddr]) -> Option<IpAddr> {
+    let connections =
+        join_all(managers.iter().map(|addr| timeout(CONNECT_TIMEOUT, TcpStream::connect(addr))));
+    connections.await.into_iter().find_map(|stream| Some(stream.ok()?.ok()?.local_addr().ok()?.ip()))
 }
 
 /// The host's network configuration, which is used to auto-detect a new node's advertise address.

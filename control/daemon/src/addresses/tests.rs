@@ -24,7 +24,7 @@ fn host(entries: &str) -> Vec<LocalAddress> {
             peer_netns: None,
             operational: true,
         };
-        LocalAddress::new(&link, address.parse().unwrap())
+        LocalAddress::new(&link, ipnet::IpNet::new(address.parse().unwrap(), 24).unwrap())
     };
     std::iter::once("lo=127.0.0.1").chain(entries.split_whitespace()).map(local).collect()
 }
@@ -151,6 +151,35 @@ fn node_addresses_update_when_interface_addresses_change() {
     ] {
         addresses = addresses.follow(&host(entries));
         assert_eq!(show(&addresses), format!("{own}:2400 {own}:2400 {data_path}"), "{entries}");
+    }
+}
+
+#[test]
+fn lost_address_is_replaced_from_its_subnet_on_another_interface() {
+    for (entries, expected) in [
+        ("br0=192.0.2.12 eth1=10.0.0.1", "192.0.2.12"),
+        ("br0=192.0.2.12 eth0=10.0.0.1", "10.0.0.1"),
+        ("br0=192.0.2.12 br1=192.0.2.13", "192.0.2.11"),
+    ] {
+        let moved = init(advertise("192.0.2.11"), NONE, "eth0=192.0.2.11").follow(&host(entries));
+        assert_eq!(show(&moved), format!("0.0.0.0:2377 {expected}:2377 {expected}"), "{entries}");
+    }
+    let behind_nat = init(advertise("192.0.2.99"), NONE, "eth0=192.0.2.11");
+    assert_eq!(show(&behind_nat), "0.0.0.0:2377 192.0.2.99:2377 192.0.2.11");
+}
+
+#[test]
+fn only_lost_detected_address_follows_route_to_managers() {
+    for (request, entries, expected) in [
+        (NONE, "eth1=10.0.0.1", "10.0.0.1"),
+        (NONE, "eth0=192.0.2.12 eth1=10.0.0.1", "192.0.2.12"),
+        (NONE, "br0=192.0.2.11 eth1=10.0.0.1", "192.0.2.11"),
+        (NONE, "docker0=10.0.0.1", "192.0.2.11"),
+        (advertise("eth0"), "eth1=10.0.0.1", "192.0.2.11"),
+    ] {
+        let moved =
+            init(request, NONE, "eth0=192.0.2.11").follow_route(Some([10, 0, 0, 1].into()), &host(entries));
+        assert_eq!(show(&moved), format!("0.0.0.0:2377 {expected}:2377 {expected}"), "{entries}");
     }
 }
 
