@@ -117,6 +117,7 @@ mod volume_identity;
 mod volume_moves;
 mod volumes;
 mod walk;
+mod watchdog;
 mod weights;
 mod wire;
 mod writers;

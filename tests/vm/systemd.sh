@@ -11,7 +11,8 @@ run() {
     trap '[ $? -eq 0 ] || TIMEOUT=60 on 1 "meshctl node ls; meshctl service ps --no-trunc \$(meshctl service ls -q)"' EXIT
     local check
     for check in init_ignores_docker_bridge quick_start_works tasks_reach_names_and_outside \
-        meshd_restart_keeps_tasks host_settings_are_repaired memory_limit_covers_swap cluster_works_with_ufw \
+        meshd_restart_keeps_tasks watchdog_restarts_hung_meshd host_settings_are_repaired \
+        memory_limit_covers_swap cluster_works_with_ufw \
         power_off_stops_tasks_gracefully cluster_returns_after_reboot tasks_reach_hosts_behind_wireguard \
         cluster_survives_clock_steps worker_follows_new_address permanent_error_is_not_restarted; do
         step "$check"
@@ -133,6 +134,24 @@ meshd_restart_keeps_tasks() {
     [ "$(running_tasks)" = "$before" ] || fail 'restarting meshd replaced tasks'
     on 1 'test "$(meshctl exec shell.node1 head /proc/1/oom_score_adj)" = 0
         journalctl -u meshd --priority info..info -q | grep -q .'
+}
+
+# Until this step, the watchdog must not have fired, although emulation keeps the CPUs busy.
+watchdog_restarts_hung_meshd() {
+    local before daemon helpers
+    local list_helpers='for pid in $(cat /sys/fs/cgroup/system.slice/meshd.service/cgroup.procs); do
+        if grep -qaE "dns-server|gateway" /proc/$pid/cmdline && ! grep -qa standby /proc/$pid/cmdline; then echo $pid; fi
+        done | sort'
+    on_both '! journalctl -u meshd -q | grep "Watchdog timeout"'
+    before=$(running_tasks) helpers=$(on 1 "$list_helpers") daemon=$(on 1 'systemctl show -P MainPID meshd')
+    [ -n "$helpers" ] || fail 'found no helper process'
+    on 1 "kill -STOP $daemon"
+    eventually on 1 "systemctl -q is-active meshd; test \$(systemctl show -P MainPID meshd) != $daemon"
+    on 1 'journalctl --sync; journalctl -u meshd -q | grep -q "Watchdog timeout"'
+    published_port_works
+    eventually names_and_egress_work
+    [ "$(running_tasks)" = "$before" ] || fail 'the watchdog replaced tasks'
+    [ "$(on 1 "$list_helpers")" = "$helpers" ] || fail 'the watchdog replaced helper processes'
 }
 
 host_settings_are_repaired() {

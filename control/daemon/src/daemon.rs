@@ -270,6 +270,13 @@ impl Daemon {
         member.end(reason).await;
     }
 
+    /// Waits until the agent's event loop responds. Returns at once if no agent is running.
+    pub(crate) async fn ping_agent(&self) {
+        if let Ok(agent) = self.member().map(|member| member.agent().clone()) {
+            agent.ping().await;
+        }
+    }
+
     fn member(&self) -> Result<Arc<ActiveNode>, DaemonError> {
         match &*self.status() {
             Status::Active(member) => Ok(Arc::clone(member)),

@@ -52,4 +52,5 @@ pub mod runtime_choice;
 pub mod start;
 pub mod state;
 mod stored_identity;
-mod systemd;
+pub mod systemd;
+mod watchdog;

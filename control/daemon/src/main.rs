@@ -17,7 +17,7 @@ use mesh_proxy::gateway::server as gateway;
 use mesh_proxy::request_proxy::server as request_proxy;
 use meshd::args::{Command, CommandLine, Settings};
 use meshd::config::Config;
-use meshd::{dataplane_command, log, reset, start};
+use meshd::{dataplane_command, log, reset, start, systemd};
 use nix::sys::stat::{Mode, umask};
 
 /// Exit status for a usage error (`EX_USAGE` in `sysexits.h`).
@@ -58,6 +58,11 @@ fn main() -> ExitCode {
             return request_proxy::main(args);
         }
         _ => {}
+    }
+    #[expect(unsafe_code, reason = "changing the environment is not thread safe")]
+    // SAFETY: no thread has been started yet.
+    unsafe {
+        systemd::take_environment();
     }
     let line = match CommandLine::try_parse() {
         Ok(line) => line,

@@ -33,6 +33,7 @@ use crate::error::DaemonError;
 use crate::host_shutdown;
 use crate::state::StateDir;
 use crate::systemd::{self, notify};
+use crate::watchdog;
 
 /// Name of the file in the data directory that a running daemon locks.
 pub(crate) const LOCK_FILE: &str = "meshd.lock";
@@ -246,6 +247,7 @@ async fn serve(config: Config) -> Result<Stop, StartError> {
     }
     tracing::info!(socket = %socket.display(), "meshd is ready");
     notify(NotifyState::Ready);
+    watchdog::start(&daemon)?;
     let extent = signals.next().await;
     notify(NotifyState::Stopping);
     if extent == Stop::Host {
