@@ -68,7 +68,7 @@ impl Daemon {
     async fn tasks(&self, service: &str) -> Result<Vec<Task>, String> {
         let mut tasks: Vec<Task> = self.get(&format!("/tasks?{}", filters(&[("service", service)]))).await?;
         tasks.sort_by(|a, b| b.created_at.cmp(&a.created_at));
-        tasks.sort_by_key(|task| (task.desired_state != "running", task.slot));
+        tasks.sort_by_key(|task| (!task.is_live(), task.slot));
         Ok(tasks)
     }
 

@@ -118,7 +118,7 @@ async fn fetch(daemon: &Daemon, path: &str, edge: Option<&MapEdge>) -> Result<Da
         } else {
             Vec::new()
         };
-        let running = tasks.into_iter().filter(|(task, _)| task.desired_state == "running");
+        let running = tasks.into_iter().filter(|(task, _)| task.is_live());
         data.tasks.extend(running.map(|(task, node)| (role, task, node)));
     }
     data.flows = daemon.flows(edge).await?;

@@ -178,10 +178,10 @@ impl Forwarder<'_> {
     }
 }
 
-/// Selects a running task. Prefers tasks that are not being stopped, and among those the task named `current`.
+/// Selects a running task. Prefers tasks that are not being stopped and whose node is up, and among those the task named `current`.
 fn select_task<'a>(tasks: &'a [Task], current: &str) -> Option<&'a Task> {
     let running = tasks.iter().filter(|task| task.status.state == "running");
-    running.min_by_key(|task| (task.desired_state != "running", task.name != current, task.slot))
+    running.min_by_key(|task| (!task.is_live(), task.name != current, task.slot))
 }
 
 /// Relays data until meshd closes its connection. Fails if the task's data has not ended by then.

@@ -37,6 +37,7 @@ use candidates::Candidates;
 use failures::Failures;
 use filter::Explanation;
 pub(crate) use filter::{is_suitable, needs_place_of};
+pub(crate) use generic::is_claim_of;
 use load::NodeLoads;
 pub(crate) use load::takes_tasks;
 use pending::{GroupKey, PendingTasks};

@@ -106,6 +106,9 @@ pub async fn tasks(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
             "running" if matches!(task.desired_state.as_str(), "shutdown" | "remove") => {
                 (Health::Unknown, "replaced")
             }
+            "running" if task.status.cause == Some(mesh_api::engine::task::TaskCause::NodeDown) => {
+                (Health::Unknown, "unknown")
+            }
             "running" if check == "failing" => (Health::Degraded, check),
             state @ "shutdown" if !task.status.err.is_empty() => (Health::Degraded, state),
             state @ ("running" | "complete") => (Health::Good, state),
@@ -177,9 +180,7 @@ pub async fn addresses(daemon: &Daemon, query: &Query) -> Result<Markup, String>
         let Some(network) = attached.first().map(|(_, it)| &it.network.spec).filter(|it| !it.ingress) else {
             continue;
         };
-        let running = attached
-            .iter()
-            .filter(|(task, _)| task.desired_state == "running" && task.status.state == "running");
+        let running = attached.iter().filter(|(task, _)| task.is_live() && task.status.state == "running");
         let running = running.filter_map(|(task, it)| {
             Some((without_prefix(it.addresses.first()?), short_task_name(&task.name).to_owned()))
         });

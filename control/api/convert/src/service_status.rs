@@ -7,8 +7,8 @@ use mesh_api::engine::service::{JobStatus as WireJob, ServiceStatus, UpdateStatu
 use mesh_api::engine::task::TaskCause as WireCause;
 use mesh_api::mesh::RolloutReason;
 use mesh_core::object::{
-    CanaryStage, JobStatus, NodeState, Rebalance, ScheduleStatus, Service, Task, TaskCause, TaskState,
-    UpdateState, UpdateStatus,
+    CanaryStage, JobStatus, Rebalance, ScheduleStatus, Service, Task, TaskCause, TaskState, UpdateState,
+    UpdateStatus,
 };
 use mesh_core::spec::ServiceMode;
 use mesh_core::store::Store;
@@ -120,11 +120,7 @@ pub fn counts(service: &Service, store: &Store) -> ServiceStatus {
     let tasks = store.service_tasks(service.id);
     let tasks = tasks.filter(|task| run.is_none() || task.job_iteration == run);
     let tasks = tasks.filter(|task| !store.is_absent_global_task(task));
-    let is_lost = |task: &Task| {
-        let node = task.node.and_then(|node| store.node(node));
-        task.status.state == TaskState::Running
-            && node.is_some_and(|node| node.status.state == NodeState::Down)
-    };
+    let is_lost = |task: &Task| task.status.state == TaskState::Running && store.down_node(task).is_some();
     // Tasks on a node that is down are not counted as running, because their real state is unknown.
     let state = |task: &Task| if is_lost(task) { TaskState::Orphaned } else { task.status.state };
     let mut counts =

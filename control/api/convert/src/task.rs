@@ -2,11 +2,11 @@
 
 use mesh_api::engine::task::{
     AttachedNetwork, AttachedNetworkSpec, ContainerStatus, NetworkAttachment, PortStatus, Task as WireTask,
-    TaskStatus,
+    TaskCause as WireCause, TaskStatus,
 };
 use mesh_api::engine::{Map, Version};
 use mesh_core::label::{AT_MOST_ONCE, ATTACHMENT};
-use mesh_core::object::{Network, Node, NodeState, Task, TaskCause, TaskEndpoint, TaskState};
+use mesh_core::object::{Network, Task, TaskEndpoint, TaskState};
 use mesh_core::store::Store;
 
 use super::generic;
@@ -32,7 +32,7 @@ pub fn show(task: &Task, store: &Store) -> WireTask {
         service_id: task.service.to_string(),
         slot: slot(task),
         node_id: task.node.map(|node| node.to_string()).unwrap_or_default(),
-        status: show_status(task, error_text(task, store)),
+        status: show_status(task, store),
         desired_state: desired_state_name(task).to_owned(),
         generic_resources: generic::show(&task.generic),
         assigned_generic_resources: generic::show(&task.generic),
@@ -56,13 +56,20 @@ pub fn desired_state_name(task: &Task) -> &'static str {
     }
 }
 
-fn show_status(task: &Task, err: String) -> TaskStatus {
-    let status = &task.status;
+fn show_status(task: &Task, store: &Store) -> TaskStatus {
+    let (status, err) = (&task.status, error_text(task, store));
+    let cause = if err == status.err {
+        status.cause.map(show_cause)
+    } else if status.state >= TaskState::Assigned && store.down_node(task).is_some() {
+        Some(WireCause::NodeDown)
+    } else {
+        Some(WireCause::Orchestration)
+    };
     TaskStatus {
         timestamp: time_text(status.timestamp),
         state: status.state.as_str().to_owned(),
         message: status.message.clone(),
-        cause: if err == status.err { status.cause } else { Some(TaskCause::Orchestration) }.map(show_cause),
+        cause,
         err,
         container_status: status.container.as_ref().map(|container| ContainerStatus {
             container_id: container.container_id.clone(),
@@ -113,26 +120,23 @@ pub fn error_text(task: &Task, store: &Store) -> String {
     } else if store.is_held_back(task) {
         "update postponed until this task's node accepts new tasks".to_owned()
     } else if let Some(node) =
-        down_node(task, store).filter(|_| task.should_run() && task.status.state <= TaskState::Running)
+        store.down_node(task).filter(|_| task.should_run() && task.status.state <= TaskState::Running)
     {
         format!("the task's state is unknown, because node {} is down", node.description.hostname)
-    } else if err.is_empty() && task.status.restarts() > 0 {
+    } else if err.is_empty() && task.status.restarts() > 0 && task.accepts_connections() {
         format!("restarted by its node while no manager was reachable (restarts: {})", task.status.restarts())
     } else {
         missing_address(task, store).unwrap_or(err).to_owned()
     }
 }
 
-fn down_node<'s>(task: &Task, store: &'s Store) -> Option<&'s Node> {
-    Some(store.node(task.node?).filter(|node| node.status.state == NodeState::Down)?)
-}
-
 /// Returns the name of the node for which `task` waits only so that its replica does not run twice.
 fn awaited_twin_node<'s>(task: &Task, store: &'s Store) -> Option<&'s str> {
     let node = if task.desired_state == TaskState::Ready {
-        &**store.possible_twin_node(task)?
+        store.possible_twin_node(task)?
     } else {
-        down_node(task, store)
+        store
+            .down_node(task)
             .filter(|_| task.restart_labels.at_most_once && store.waits_for_node_recovery(task))?
     };
     Some(&node.description.hostname)

@@ -9,7 +9,7 @@ use crate::id::{ServiceId, TaskId};
 use crate::object::{AllocatedPort, AnonymousVolumes, Stamp, Task, TaskEndpoint, TaskStatus};
 use crate::spec::{GenericAmount, Placement, TaskSpec};
 
-/// A task that a node has been asked to run. The fields are those of [`Task`].
+/// A task that a node has been assigned. The fields are those of [`Task`].
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct HeldTask {
     #[n(0)]
@@ -33,6 +33,9 @@ pub struct HeldTask {
     pub stamps: BTreeMap<String, Stamp>,
     #[n(9)]
     pub inherited: Option<AnonymousVolumes>,
+    /// Whether the node has been told to stop the task.
+    #[n(10)]
+    pub is_stopping: bool,
 }
 
 impl HeldTask {
@@ -49,6 +52,7 @@ impl HeldTask {
             generic: task.generic.clone(),
             stamps: task.stamps.clone(),
             inherited: task.inherited,
+            is_stopping: !task.should_run(),
         }
     }
 

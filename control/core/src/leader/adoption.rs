@@ -8,6 +8,7 @@
 //! reported. A node that misses [`REPORT_TIMEOUT`] is handled in the same way when it connects.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::reports::sanitize;
@@ -16,8 +17,9 @@ use crate::assignment::HeldTask;
 use crate::draft::{Draft, with_state};
 use crate::id::NodeId;
 use crate::object::{EndpointId, Node, Service, Task, TaskEndpoint, TaskState};
-use crate::spec::ServiceMode;
-use crate::store::{Change, Delta, Store};
+use crate::scheduler::is_claim_of;
+use crate::spec::{ContainerSpec, ServiceMode};
+use crate::store::{Change, Delta, Store, may_stay};
 use crate::time::Timestamp;
 
 /// Maximum time for which a leader waits for the nodes' reports. A node finds a manager at a new address within seconds.
@@ -44,10 +46,11 @@ impl Adoption {
         }
     }
 
-    /// Records the tasks of `node`, which is about to open a session. Does nothing unless the node awaits adoption.
+    /// Records the tasks of `node`, which is about to open a session. Only the first report of a node that awaits
+    /// adoption counts, so that no node can prolong the adoption.
     pub(super) fn report(&mut self, store: &Store, node: NodeId, tasks: Vec<HeldTask>) {
         if awaits_adoption(store, node) {
-            self.reports.insert(node, tasks);
+            self.reports.entry(node).or_insert(tasks);
         }
     }
 
@@ -101,7 +104,8 @@ impl Adoption {
         for (node, held) in
             self.reports.iter().flat_map(|(node, tasks)| tasks.iter().map(|held| (*node, held)))
         {
-            if let Some(task) = adopted(draft.store(), node, held, &taken).filter(|_| !draft.is_full()) {
+            let task = adopted(draft.store(), node, held, &taken).or_else(|| twin(draft.store(), node, held));
+            if let Some(task) = task.filter(|_| !draft.is_full()) {
                 taken.extend(task.endpoints.iter().map(|endpoint| endpoint.id));
                 draft.put_task(Task { running_at: Some(draft.now()), ..task });
                 has_changed = true;
@@ -128,7 +132,8 @@ fn awaits_adoption(store: &Store, node: NodeId) -> bool {
 /// That includes tasks that had not started when the backup was taken. Starting them now could repeat a job, or make an
 /// old copy of a volume current.
 fn end_missing_tasks(draft: &mut Draft<'_>, node: NodeId, held: &[HeldTask]) -> bool {
-    let held: BTreeSet<_> = held.iter().map(|task| task.id).collect();
+    let held = held.iter().filter(|it| !it.is_stopping || at_most_once(draft.store(), it).is_some());
+    let held: BTreeSet<_> = held.map(|task| task.id).collect();
     let assigned = TaskState::Assigned..=TaskState::Running;
     let tasks = draft.store().node_tasks(node).filter(|task| assigned.contains(&task.status.state));
     let missing: Vec<_> = tasks.filter(|task| !held.contains(&task.id)).cloned().collect();
@@ -142,7 +147,8 @@ fn end_missing_tasks(draft: &mut Draft<'_>, node: NodeId, held: &[HeldTask]) -> 
 /// Returns the task to store for `held`, or `None` unless the scheduler could have put an equal task on `node`. A worker
 /// therefore gains no secrets by inventing a task. `taken` has the IDs of all endpoints in the store.
 fn adopted(store: &Store, node: NodeId, held: &HeldTask, taken: &BTreeSet<EndpointId>) -> Option<Task> {
-    let is_new = held.status.state == TaskState::Running && store.task(held.id).is_none();
+    let is_new =
+        held.status.state == TaskState::Running && !held.is_stopping && store.task(held.id).is_none();
     let service = store.service(held.service).filter(|service| is_new && held.runs(&service.spec.task))?;
     let mut task = Task {
         id: held.id,
@@ -160,11 +166,47 @@ fn adopted(store: &Store, node: NodeId, held: &HeldTask, taken: &BTreeSet<Endpoi
         let stamp = copy.stamp.filter(|stamp| holder.id == node && held.stamps.get(name) == Some(stamp))?;
         task.stamps.insert(name.clone(), stamp);
     }
-    let fits = task.spec.placement.admits(store.node(node)?)
+    let node = store.node(node)?;
+    let fits = may_stay(node, &task.spec)
+        && is_claim_of(node, &task)
         && task.host_ports == held.host_ports
         && has_free_slot(store, service, &task)
         && has_free_endpoints(store, &task, taken);
     fits.then_some(task)
+}
+
+/// Returns the service of `held` if its replicas must not run twice.
+fn at_most_once<'s>(store: &'s Store, held: &HeldTask) -> Option<&'s Arc<Service>> {
+    store.service(held.service).filter(|service| service.spec.labels.parsed().at_most_once)
+}
+
+/// Returns a retired task that stands for `held`, which cannot be adopted, so that its replica waits for it to stop. It
+/// has only the image of the service's spec, because the node may have invented it.
+fn twin(store: &Store, node: NodeId, held: &HeldTask) -> Option<Task> {
+    let service = at_most_once(store, held)?;
+    let ServiceMode::Replicated { replicas } = service.spec.mode else { return None };
+    let is_known = |other: &Arc<Task>| other.node == Some(node) && !other.status.state.is_final();
+    if held.status.state.is_final()
+        || !(1..=replicas).contains(&held.slot)
+        || store.task(held.id).is_some()
+        || store.slot_tasks(service.id, held.slot).any(is_known)
+    {
+        return None;
+    }
+    let mut spec = service.spec.task.clone();
+    spec.container = ContainerSpec { image: spec.container.image, ..ContainerSpec::default() };
+    spec.networks.clear();
+    let mut task = Task {
+        id: held.id,
+        node: Some(node),
+        desired_state: TaskState::Shutdown,
+        spec: Arc::new(spec),
+        host_ports: Vec::new(),
+        volumes: Vec::new(),
+        ..Task::sample(service, held.slot)
+    };
+    task.status.state = TaskState::Running;
+    Some(task)
 }
 
 /// Returns whether the task's slot suits its service, and its node has fewer tasks than the service has replicas.

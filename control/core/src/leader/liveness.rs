@@ -58,6 +58,8 @@ pub(super) struct Liveness {
     reachability: ReachabilityReports,
     /// The workers that fell silent together, as long as none of them has returned.
     lost_together: BTreeSet<NodeId>,
+    /// The time at which the leader stops expecting the workers in `lost_together`.
+    lost_together_until: Option<Timestamp>,
     /// The time by which a new leader has heard which silent nodes are reachable, or `None` once it has passed.
     informed_at: Option<Timestamp>,
     /// Nodes that have announced a restart of their daemon. Such a node may miss heartbeats for `RESTART_GRACE`. This
@@ -131,6 +133,7 @@ impl Liveness {
             silent: BTreeMap::new(),
             reachability: ReachabilityReports::default(),
             lost_together: BTreeSet::new(),
+            lost_together_until: None,
             informed_at: None,
             restarting: BTreeSet::new(),
             booting: BTreeSet::new(),
@@ -155,7 +158,9 @@ impl Liveness {
             let latest = if is_unknown { latest.max(now + RESTORE_GRACE) } else { latest };
             let is_widespread = node.status.silence == Silence::Widespread;
             let latest = if is_widespread { latest.max(now + BOOT_GRACE) } else { latest };
-            liveness.lost_together.extend(is_widespread.then_some(node.id));
+            if is_widespread {
+                liveness.expect_return(node.id, latest);
+            }
             liveness.informed_at = liveness.informed_at.or(node.status.is_stale().then_some(until));
             let at = pending.map(|at| (at - skew).min(latest));
             if !node.status.state.is_down_or_left() {
@@ -433,6 +438,9 @@ impl Liveness {
         if self.silent.len() > known {
             self.detect_widespread_silence(store, now);
         }
+        if self.lost_together_until.take_if(|at| *at <= now).is_some() {
+            self.changed.append(&mut self.lost_together);
+        }
         if self.informed_at.take_if(|at| *at <= now).is_some() {
             self.changed.extend(self.silent.keys());
         }
@@ -444,7 +452,7 @@ impl Liveness {
     pub(super) fn wake_at(&self) -> Option<Timestamp> {
         let silence = self.by_time.first().map(|(at, _)| *at + Duration::from_nanos(1));
         let write = self.postponed.iter().map(|node| self.writes.next(*node)).min();
-        silence.into_iter().chain(write).chain(self.informed_at).min()
+        silence.into_iter().chain(write).chain(self.informed_at).chain(self.lost_together_until).min()
     }
 
     /// Marks `node` as changed, so that `plan` adds its state to the next batch of store writes. Used when the node's

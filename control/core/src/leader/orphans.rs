@@ -107,7 +107,9 @@ impl Orphans {
 
 /// Returns whether the task's node is only down, and the task either should run or must be known to have ended.
 fn is_awaited(store: &Store, task: &Task) -> bool {
-    let at_most_once = store.service(task.service).is_some_and(|it| it.spec.labels.parsed().at_most_once);
+    let service = store.service(task.service);
+    let at_most_once =
+        service.map_or(task.restart_labels.at_most_once, |it| it.spec.labels.parsed().at_most_once);
     !task.status.state.is_final()
         && (task.should_run() || at_most_once)
         && task.node.and_then(|node| store.member(node)).is_some()

@@ -202,7 +202,7 @@ impl NodeStatus {
     /// Returns whether the node receives no assignments, although its tasks probably still serve with the old ones.
     pub fn is_stale(&self) -> bool {
         match self.state {
-            NodeState::Down => self.silence != Silence::Unexplained,
+            NodeState::Down => self.silence == Silence::DaemonOnly,
             NodeState::Unknown | NodeState::Ready => self.replace_at.is_some(),
             NodeState::Disconnected => false,
         }

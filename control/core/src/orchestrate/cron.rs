@@ -14,7 +14,7 @@ use super::timetable::{RunError, START_DEADLINE, is_suspended, unfinished};
 use super::work_queue::WorkQueue;
 use crate::draft::Draft;
 use crate::label::Overlap;
-use crate::object::{NodeState, Service, TaskState};
+use crate::object::{Service, TaskState};
 use crate::spec::ServiceMode;
 use crate::store::Store;
 use crate::time::{CLOCK_TOLERANCE, Timestamp};
@@ -84,6 +84,13 @@ fn advance(draft: &Draft<'_>, service: &mut Service, informed_at: Timestamp) -> 
     let (store, now, labels) = (draft.store(), draft.now(), service.spec.labels.clone());
     let (labels, is_informed) = (labels.parsed(), now >= informed_at);
     let was_busy = is_busy(store, service);
+    // A global job's task has no replacement. Only a task that must not run twice is worth waiting for.
+    if is_informed
+        && service.spec.mode.is_global()
+        && !unfinished(store, service).any(|it| it.runs_at_most_once())
+    {
+        end_lost_run(store, service, now);
+    }
     let mut deadline = None;
     if !service.is_idle() {
         let started_at = &mut service.job.as_mut()?.last_execution;
@@ -140,10 +147,8 @@ pub(crate) fn end_lost_run(store: &Store, service: &mut Service, now: Timestamp)
 
 /// Returns the time at which the nodes of all unfinished tasks count as lost, or `None` unless they are all down.
 fn lost_at(store: &Store, service: &Service) -> Option<Timestamp> {
-    let times = unfinished(store, service).map(|task| {
-        let node = store.node(task.node?).filter(|node| node.status.state == NodeState::Down)?;
-        Some(node.status.replace_at.unwrap_or_default())
-    });
+    let times = unfinished(store, service)
+        .map(|task| Some(store.down_node(task)?.status.replace_at.unwrap_or_default()));
     times.collect::<Option<Vec<_>>>()?.into_iter().max()
 }
 

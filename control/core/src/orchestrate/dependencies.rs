@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use super::outdated::is_outdated;
 use super::slot::Slot;
-use super::task_facts::{down_node, is_completion, is_from_current_run};
+use super::task_facts::{is_completion, is_from_current_run};
 use super::update_status::{is_rollback, state};
 use crate::id::ServiceId;
 use crate::label::{Condition, Dependency};
@@ -71,7 +71,7 @@ fn is_ready(store: &Store, dependent: &Service, dependency: &Dependency) -> bool
         (_, ServiceMode::Replicated { replicas: 0 }) => true,
         (Condition::Started, _) => tasks.any(has_started),
         (Condition::Healthy, _) => {
-            let is_healthy = |task: &Task| task.accepts_connections() && down_node(store, task).is_none();
+            let is_healthy = |task: &Task| task.accepts_connections() && store.down_node(task).is_none();
             tasks.any(|task| is_healthy(task) || is_completion(service, task))
         }
         (Condition::Completed, ServiceMode::ReplicatedJob { total_completions, .. }) => {

@@ -13,7 +13,7 @@ use super::outdated::awaits_return;
 use super::slot::Slot;
 use super::slot_operations::{clean_up, empty, fill, remove, retire};
 use super::slot_reconciler::{each_slot, reconcile};
-use super::task_facts::{is_completion, is_from_current_run};
+use super::task_facts::{has_stand_in, is_completion, is_from_current_run};
 use super::work_queue::WorkQueue;
 use super::{dependencies, restart_policy};
 use crate::draft::Draft;
@@ -115,7 +115,7 @@ pub(super) fn progress(
     let follows = || !last.status.state.is_final() || restart_policy::allows(draft, service, slot, last);
     if present().any(|task| is_completion(service, task)) {
         JobProgress::Complete
-    } else if present().any(|task| task.may_run()) || follows() {
+    } else if present().any(|task| task.may_run() && !has_stand_in(draft.store(), task)) || follows() {
         JobProgress::InProgress
     } else {
         JobProgress::GivenUp

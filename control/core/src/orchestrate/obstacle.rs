@@ -6,7 +6,7 @@ use super::dependencies::{awaited, awaits_update, current_tasks, was_rolled_back
 use super::outdated::is_outdated;
 use super::restart_policy::allows_at;
 use super::slot::Slot;
-use super::task_facts::is_from_current_run;
+use super::task_facts::{has_stand_in, is_from_current_run};
 use super::update_status::{is_paused, is_updating};
 use crate::id::NodeId;
 use crate::label::Dependency;
@@ -139,7 +139,7 @@ impl Store {
             && slot
                 .tasks(self)
                 .iter()
-                .all(|other| other.id == task.id || is_superseded(other, task) || is_left_over(other))
+                .all(|other| other.id == task.id || is_superseded(self, other, task) || is_left_over(other))
     }
 
     /// Returns whether the service has more replicas than its spec requests. The orchestrator then removes the surplus,
@@ -185,6 +185,6 @@ impl Store {
     }
 }
 
-fn is_superseded(task: &Task, by: &Task) -> bool {
-    task.age() < by.age() && !task.may_run()
+fn is_superseded(store: &Store, task: &Task, by: &Task) -> bool {
+    task.age() < by.age() && (!task.may_run() || has_stand_in(store, task))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::slot::Slot;
-use super::task_facts::{down_node, is_active_on_live_node};
+use super::task_facts::{is_active_on_live_node, live_tasks};
 use crate::object::{AllocatedPort, Service, Task, TaskState};
 use crate::spec::ServiceMode;
 use crate::store::{Store, may_stay};
@@ -53,7 +53,7 @@ impl Store {
     pub fn describe_stale_wait(&self, task: &Task) -> Option<String> {
         self.describe_stale_backend(task)
             .filter(|_| {
-                self.is_outdated(task) || self.must_leave_node(task) || down_node(self, task).is_some()
+                self.is_outdated(task) || self.must_leave_node(task) || self.down_node(task).is_some()
             })
             .filter(|_| task.job_iteration.is_none() && !self.waits_for_node_recovery(task))
     }
@@ -79,7 +79,7 @@ pub(super) fn is_outdated(store: &Store, service: &Service, task: &Task) -> bool
 pub(super) fn awaits_return(store: &Store, service: &Service, task: &Task) -> bool {
     let delays_update = is_outdated(store, service, task) || (task.monitored && task.running_at.is_none());
     task.may_be_running()
-        && down_node(store, task).is_some_and(|node| may_stay(node, &service.spec.task))
+        && store.down_node(task).is_some_and(|node| may_stay(node, &service.spec.task))
         && (service.spec.mode.is_job() || !delays_update)
 }
 
@@ -115,7 +115,7 @@ fn sorted(ports: &[AllocatedPort]) -> Vec<AllocatedPort> {
 /// The result is always `false` while the slot is bound to a node that cannot accept a new task.
 pub(super) fn is_slot_outdated(store: &Store, service: &Service, slot: Slot, tasks: &[Arc<Task>]) -> bool {
     let old = |task: &Task| is_outdated(store, service, task);
-    let live: Vec<_> = tasks.iter().filter(|task| task.should_run()).collect();
+    let live: Vec<_> = live_tasks(store, tasks).collect();
     let last = tasks.last().filter(|last| last.desired_state != TaskState::Remove && old(last));
     let outdated = if live.is_empty() { last.is_some() } else { live.into_iter().all(|task| old(task)) };
     outdated && slot.may_get_task(store, service)

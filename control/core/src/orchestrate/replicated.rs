@@ -8,7 +8,6 @@ use super::dependencies;
 use super::slot::Slot;
 use super::slot_operations::{empty, fill};
 use super::slot_reconciler::{each_slot, reconcile};
-use super::task_facts::down_node;
 use super::work_queue::WorkQueue;
 use crate::draft::Draft;
 use crate::id::NodeId;
@@ -83,7 +82,7 @@ fn rank(store: &Store, service: &Service, slots: BTreeMap<u32, Arc<Task>>) -> Ve
     // Sort the replicas so that those to keep come first: running tasks before others, then lower slot numbers.
     slots.sort_by_key(|(slot, task)| (task.status.state != TaskState::Running || !task.should_run(), *slot));
     let is_placed = |task: &Task| {
-        let waits = task.status.state < TaskState::Assigned || down_node(store, task).is_some();
+        let waits = task.status.state < TaskState::Assigned || store.down_node(task).is_some();
         task.should_run() && !waits
     };
     // Keep one replica of the old version during a canary analysis. Otherwise scaling down could complete the update

@@ -50,8 +50,8 @@ impl Slot {
     /// Returns whether a global service may keep its existing task on this slot's node. Always returns `true` for a
     /// replicated service.
     ///
-    /// If the node is down, the task is kept until the node's deadline for reconnecting has passed. That deadline is
-    /// `replace_at` in the node's status.
+    /// If the node is down, this holds until the deadline `replace_at` in the node's status. After that, only a task that
+    /// [awaits the node's return](super::outdated::awaits_return) is kept.
     ///
     /// A service that mounts a volume with cluster scope runs only on that volume's node, even if the node is drained.
     pub(super) fn may_keep_task(self, draft: &Draft<'_>, service: &Service) -> bool {

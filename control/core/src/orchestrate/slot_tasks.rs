@@ -8,8 +8,8 @@ use std::sync::Arc;
 use super::outdated::is_outdated;
 use super::slot_operations::retire;
 use super::task_facts::{
-    bound_node, down_node, is_active_on_live_node, is_confirmed, is_lost, is_moving, is_unknown,
-    is_unschedulable, serving_rank,
+    bound_node, is_active_on_live_node, is_confirmed, is_lost, is_moving, is_unknown, is_unschedulable,
+    serving_rank,
 };
 use super::update_status::order;
 use crate::draft::Draft;
@@ -67,20 +67,21 @@ fn best_running<'t>(store: &Store, service: &Service, tasks: &[&'t Arc<Task>]) -
     let rank = |task: &Task| (is_confirmed(store, task), serving_rank(task));
     let running = || tasks.iter().copied().filter(|task| serving_rank(task) > 0);
     let newest = running().max_by_key(|task| (rank(task), task.age()))?;
-    running()
-        .find(|task| task.id == newest.id || (rank(task) == rank(newest) && may_stay(store, service, task)))
+    running().find(|task| {
+        task.id == newest.id || (rank(task) == rank(newest) && needs_no_replacement(store, service, task))
+    })
 }
 
-fn may_stay(store: &Store, service: &Service, task: &Task) -> bool {
+fn needs_no_replacement(store: &Store, service: &Service, task: &Task) -> bool {
     !has_to_move(store, service, task) && !is_outdated(store, service, task) && !is_moving(service, task)
 }
 
 /// Returns whether `task` must not be stopped yet, although the slot prefers the task `serving` or has a newer one.
 fn is_fallback(draft: &Draft<'_>, service: &Service, task: &Task, serving: Option<&Task>) -> bool {
     let store = draft.store();
-    let down = down_node(store, task);
+    let down = store.down_node(task);
     let Some(ready) = serving.filter(|it| it.accepts_connections() && is_confirmed(store, it)) else {
-        return task.may_be_running() && (down.is_some() || may_stay(store, service, task));
+        return task.may_be_running() && (down.is_some() || needs_no_replacement(store, service, task));
     };
     // The nodes on the other side of the leader's own fault still use the task, and have never heard of `ready`.
     let may_return = down.is_some_and(|node| {
@@ -88,7 +89,7 @@ fn is_fallback(draft: &Draft<'_>, service: &Service, task: &Task, serving: Optio
     });
     task.may_be_running()
         && task.age() < ready.age()
-        && ((may_return && may_stay(store, service, task)) || store.stale_backend(task).is_some())
+        && ((may_return && needs_no_replacement(store, service, task)) || store.stale_backend(task).is_some())
 }
 
 /// Returns whether the running task `serving` must stop before its replacement, `next`, can be scheduled. That is so only

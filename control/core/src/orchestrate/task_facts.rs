@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::draft::Draft;
 use crate::id::NodeId;
-use crate::object::{Health, Node, NodeState, Service, Task, TaskState};
+use crate::object::{Health, Service, Task, TaskState};
 use crate::orchestrate::slot::Slot;
 use crate::store::Store;
 use crate::time::Timestamp;
@@ -54,13 +54,23 @@ pub(super) fn is_unknown(draft: &Draft<'_>, task: &Task) -> bool {
 
 /// Returns whether the task's node is still down at its `replace_at` deadline, and the task need not wait for that node.
 fn is_overdue(draft: &Draft<'_>, task: &Task) -> bool {
-    down_node(draft.store(), task).is_some_and(|node| node.status.has_lost_tasks(draft.now()))
+    draft.store().down_node(task).is_some_and(|node| node.status.has_lost_tasks(draft.now()))
         && !draft.store().waits_for_node_recovery(task)
 }
 
-/// Returns the task's node if that node is down.
-pub(super) fn down_node<'s>(store: &'s Store, task: &Task) -> Option<&'s Arc<Node>> {
-    store.node(task.node?).filter(|node| node.status.state == NodeState::Down)
+/// Returns the tasks among a slot's `tasks` that should run, except those that a newer task [stands in for](has_stand_in).
+pub(super) fn live_tasks<'t>(store: &Store, tasks: &'t [Arc<Task>]) -> impl Iterator<Item = &'t Arc<Task>> {
+    tasks.iter().filter(|task| task.should_run() && !has_stand_in(store, task))
+}
+
+/// Returns whether the task is on a node that is down, and has been given a replacement. The task then no longer decides
+/// whether its slot is up to date or has failed.
+pub(super) fn has_stand_in(store: &Store, task: &Task) -> bool {
+    let is_newer = |other: &Arc<Task>| other.age() > task.age() && other.desired_state != TaskState::Remove;
+    task.slot > 0
+        && store.down_node(task).is_some()
+        && !store.waits_for_node_recovery(task)
+        && store.slot_tasks(task.service, task.slot).any(is_newer)
 }
 
 /// Returns whether the stored status of the task comes from a node that is up, and not from a cluster backup.
@@ -72,7 +82,8 @@ pub(super) fn is_confirmed(store: &Store, task: &Task) -> bool {
 /// Returns the time at which a task on a down node can be replaced. Returns `None` if the node is
 /// not down or the task has ended. Also returns `None` if the task must wait indefinitely for its node to return.
 pub(super) fn lost_at(store: &Store, task: &Task) -> Option<Timestamp> {
-    down_node(store, task)
+    store
+        .down_node(task)
         .filter(|_| task.may_run() && !store.waits_for_node_recovery(task))?
         .status
         .replace_at
@@ -126,6 +137,7 @@ pub(super) fn is_held_up(store: &Store, task: &Task) -> bool {
     let predecessors = store.service(task.service).into_iter().flat_map(|it| &it.release.predecessors);
     predecessors.flat_map(|id| store.service_tasks(*id)).any(|it| is_active_on_live_node(store, it))
         || store.possible_twin_node(task).is_some()
+        || store.possible_twins(task).into_iter().flatten().any(|twin| twin.service != task.service)
         || store.volumes_of(task).is_some_and(|set| {
             set.is_switching() || store.volume_users(set).any(|user| store.service(user.service).is_none())
         })

@@ -92,6 +92,22 @@ pub(super) fn claim(
     counted.chain(named.keys()).map(select_free).collect()
 }
 
+/// Returns whether the generic resources that `task` holds are no more than it could have been given on `node`.
+pub(crate) fn is_claim_of(node: &Node, task: &Task) -> bool {
+    let Some(claim) = claim(node, &GenericUsage::default(), task) else { return false };
+    let is_possible = |(kind, held): (&String, &GenericAmount)| match (
+        held,
+        claim.get(kind),
+        node.description.generic.get(kind),
+    ) {
+        (GenericAmount::Named(held), Some(GenericAmount::Named(some)), Some(GenericAmount::Named(all))) => {
+            held.len() == some.len() && held.is_subset(all)
+        }
+        (_, claimed, _) => claimed == Some(held),
+    };
+    task.generic.iter().all(is_possible)
+}
+
 /// Decrements the count for `key` and removes the entry when it reaches zero.
 pub(super) fn decrement<K: Ord>(counts: &mut BTreeMap<K, u32>, key: K) {
     if let std::collections::btree_map::Entry::Occupied(mut entry) = counts.entry(key) {

@@ -21,6 +21,11 @@ impl Store {
         }
     }
 
+    /// Returns the task's node if that node is down.
+    pub fn down_node(&self, task: &Task) -> Option<&Arc<Node>> {
+        self.node(task.node?).filter(|node| node.status.state == NodeState::Down)
+    }
+
     /// Returns a backend on a stale node that the working `task` can reach, but that its replacement could not.
     pub(crate) fn stale_backend(&self, task: &Task) -> Option<&Arc<Task>> {
         if self.stale_nodes.is_empty() || !self.is_working(task) {

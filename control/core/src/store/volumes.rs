@@ -458,8 +458,7 @@ impl Store {
     /// A task on a down node waits if it has local volumes there, if it represents a standalone container there, or if
     /// it must not run a second time.
     pub fn waits_for_node_recovery(&self, task: &Task) -> bool {
-        let node = task.node.and_then(|node| self.node(node));
-        let is_down = node.is_some_and(|node| node.status.state == NodeState::Down);
+        let is_down = self.down_node(task).is_some();
         let Some(service) = self.service(task.service).filter(|_| is_down) else { return false };
         let has_data_there = || match task.slot {
             0 => service.spec.is_pinned_by_volumes(&task.spec),
@@ -473,15 +472,26 @@ impl Store {
         task.may_run() && is_bound
     }
 
+    /// Returns the other tasks that may be running as the replica of `task`, or `None` unless the service has the label
+    /// [`AT_MOST_ONCE`](crate::label::AT_MOST_ONCE). That includes the tasks of a removed service that it succeeds.
+    pub(crate) fn possible_twins<'s>(&'s self, task: &Task) -> Option<impl Iterator<Item = &'s Arc<Task>>> {
+        let service =
+            self.service(task.service).filter(|it| task.slot > 0 && it.spec.labels.parsed().at_most_once)?;
+        let (id, slot) = (task.id, task.slot);
+        Some(self.tasks().filter(move |other| {
+            other.slot == slot
+                && other.id != id
+                && (TaskState::Assigned..=TaskState::Running).contains(&other.status.state)
+                && (other.service == service.id
+                    || other.service_name == service.spec.name
+                    || service.release.predecessors.contains(&other.service))
+        }))
+    }
+
     /// Returns a silent node that may run another task of the replica of `task`, if the service has the label
     /// [`AT_MOST_ONCE`](crate::label::AT_MOST_ONCE). After a cluster restore, that is any node that has not reported.
     pub fn possible_twin_node(&self, task: &Task) -> Option<&Arc<Node>> {
-        self.service(task.service).filter(|it| task.slot > 0 && it.spec.labels.parsed().at_most_once)?;
-        let others = self.slot_tasks(task.service, task.slot).filter(|other| {
-            other.id != task.id && (TaskState::Assigned..=TaskState::Running).contains(&other.status.state)
-        });
-        let down =
-            others.filter_map(|other| self.node(other.node?)).find(|it| it.status.state == NodeState::Down);
+        let down = self.possible_twins(task)?.find_map(|other| self.down_node(other));
         down.or_else(|| {
             self.nodes().find(|node| node.status.awaits_adoption && self.member(node.id).is_some())
         })

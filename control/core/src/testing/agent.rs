@@ -104,7 +104,7 @@ impl FakeAgent {
     /// Returns the tasks that the agent lists when it opens a session.
     pub fn held_tasks(&self) -> Vec<HeldTask> {
         let held = |task: &Task| HeldTask::new(task, self.states.get(&task.id).unwrap_or(&task.status));
-        self.set.tasks.values().filter(|task| task.should_run()).map(held).collect()
+        self.set.tasks.values().map(held).collect()
     }
 
     /// Starts a new session with the leader. Task statuses that the leader did not acknowledge in the previous session

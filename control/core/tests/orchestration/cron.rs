@@ -229,6 +229,23 @@ fn lost_node_does_not_block_requested_run() {
 }
 
 #[test]
+fn restartable_global_run_fails_when_its_node_is_lost() {
+    let mut cluster = cluster(1);
+    cluster.set_behaviour(Behaviour::default());
+    let mut spec = ServiceSpec { mode: ServiceMode::GlobalJob, ..spec("manual", &[]) };
+    spec.task.restart.condition = mesh_core::spec::RestartCondition::OnFailure;
+    cluster
+        .update_node(mesh_core::id::NodeId::from_bits(1), |it| it.availability = Availability::Drain)
+        .unwrap();
+    let id = cluster.create_service(spec).unwrap();
+    run_now(&mut cluster, id).unwrap();
+    cluster.run_until(minutes(61), |it| it.running(id) == 1).unwrap();
+    cluster.silence(cluster.live(id)[0].node.unwrap());
+    cluster.run_for(minutes(610));
+    assert!(error(&cluster, id).unwrap().contains("may still be running"));
+}
+
+#[test]
 fn update_corrects_pending_run() {
     let (mut cluster, id) = hourly(&[]);
     cluster.update_service(id, |spec| spec.task.resources.reservations.memory_bytes = 1 << 50).unwrap();

@@ -421,15 +421,18 @@ impl Agent {
         self.finish_host_shutdown();
     }
 
-    /// Returns whether a task that the managers do not know is still running on a volume of the task `id`. That happens
-    /// after a cluster restore, and the managers cannot make the task wait in that case.
+    /// Returns whether a task that the managers do not know is still running on a volume of the task `id`, or is the
+    /// same replica and has been restarted by this node. The managers cannot make the task wait in those cases.
     fn awaits_unassigned_task(&self, id: TaskId) -> bool {
-        let Some(own) = self.tasks.get(&id).filter(|own| !own.task.stamps.is_empty()) else { return false };
+        let Some(own) = self.tasks.get(&id).filter(|own| own.run.state < TaskState::Running) else {
+            return false;
+        };
         self.tasks.values().any(|ManagedTask { task, run, .. }| {
             let mut names = task.volumes.iter().map(String::as_str).chain(task.spec.node_volumes());
             run.wanted == Wanted::Gone
                 && matches!(run.process, Process::Running { .. })
-                && names.any(|name| own.task.stamps.contains_key(name))
+                && (names.any(|name| own.task.stamps.contains_key(name))
+                    || (run.restarts > 0 && task.slot_name() == own.task.slot_name()))
         })
     }
 

@@ -69,11 +69,14 @@ impl SavedState {
         }
     }
 
-    /// Returns the tasks that the node had been asked to run.
+    /// Returns the tasks that the node had been assigned.
     pub fn held_tasks(&self) -> Vec<HeldTask> {
-        let wanted = self.set.tasks.values().filter(|task| task.should_run());
         let status = |task: &Task| self.tasks.get(&task.id).map(|saved| &saved.status);
-        wanted.map(|task| HeldTask::new(task, status(task).unwrap_or(&task.status))).collect()
+        self.set
+            .tasks
+            .values()
+            .map(|task| HeldTask::new(task, status(task).unwrap_or(&task.status)))
+            .collect()
     }
 
     /// Returns the version and digest of the saved assignments, or `None` if there are none.

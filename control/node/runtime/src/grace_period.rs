@@ -14,11 +14,18 @@ use crate::error::RuntimeError;
 use crate::mutex::locked;
 use crate::state_file::{missing_if_corrupt, read, write};
 
+const DEADLINE_FILE: &str = "stop.json";
+
 /// The stop grace period of one task.
 #[derive(Debug, Default)]
 pub struct GracePeriod(Mutex<Option<StopDeadline>>);
 
 impl GracePeriod {
+    /// Returns whether any daemon has sent the stop signal to the task in `dir`.
+    pub fn has_begun(dir: &Path) -> bool {
+        dir.join(DEADLINE_FILE).exists()
+    }
+
     /// Starts a grace period of length `time`, unless one has already started. Returns the remaining time.
     ///
     /// `signal` must send the task's stop signal. It is called only when the period starts. Fails if `signal` fails or
@@ -29,7 +36,7 @@ impl GracePeriod {
         time: Duration,
         signal: impl FnOnce() -> Result<(), RuntimeError>,
     ) -> Result<Duration, RuntimeError> {
-        let path = dir.join("stop.json");
+        let path = dir.join(DEADLINE_FILE);
         let clock = |error| RuntimeError::io("read", "the system clock (CLOCK_BOOTTIME)")(error);
         let mut known = locked(&self.0);
         if known.is_none() {

@@ -175,8 +175,9 @@ impl NativeRuntime {
             starts: Limiter::new(),
         });
         for (record, recovered) in found {
-            let times = inner.provisioner.task_dir(record.launch.id).times();
-            let entry = inner.tasks.adopt(record, recovered.state, times);
+            let dir = inner.provisioner.task_dir(record.launch.id);
+            let entry = inner.tasks.adopt(record, recovered.state, dir.times());
+            entry.recall_stop(dir.path());
             if let Some(shim) = recovered.shim {
                 exit_watcher::start(&inner, &entry, shim);
             }

@@ -92,6 +92,12 @@ impl<R: Record> TaskEntry<R> {
         }
     }
 
+    /// Marks the adopted task in `dir` as interrupted if an earlier daemon has sent its stop signal. Its exit status
+    /// then does not show that it has finished its work.
+    pub fn recall_stop(&self, dir: &Path) {
+        self.is_interrupted.store(GracePeriod::has_begun(dir), Ordering::Relaxed);
+    }
+
     /// Kills the task's main process by calling `send` with `SIGKILL`. This ends all processes in the task's PID
     /// namespace. Fails if the task does not exit within `KILL_TIMEOUT`.
     pub async fn kill(&self, send: impl Fn(i32) -> Result<(), RuntimeError>) -> Result<i32, RuntimeError> {

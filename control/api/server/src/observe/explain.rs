@@ -77,9 +77,10 @@ fn source_task<'a>(store: &'a Store, source: &str) -> Result<&'a Arc<Task>, ApiE
     let is_started =
         |task: &&Arc<Task>| (TaskState::Starting..=TaskState::Running).contains(&task.status.state);
     let task = match (store.find_service(source), store.find_container(source)) {
-        (Ok(service), _) => {
-            store.service_tasks(service.id).filter(is_started).min_by_key(|task| task.desired_state)
-        }
+        (Ok(service), _) => store
+            .service_tasks(service.id)
+            .filter(is_started)
+            .min_by_key(|task| (store.down_node(task).is_some(), task.desired_state)),
         (_, Ok(task)) => Some(task).filter(is_started),
         _ => {
             return Err(ApiError::field(

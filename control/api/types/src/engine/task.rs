@@ -47,6 +47,11 @@ pub struct Task {
 }
 
 impl Task {
+    /// Returns whether the task is meant to run, on a node that is not down.
+    pub fn is_live(&self) -> bool {
+        self.desired_state == "running" && self.status.cause != Some(TaskCause::NodeDown)
+    }
+
     /// Returns the middle part of the task's name, `SERVICE.SLOT.ID`. This is the slot number counted from 1, or the
     /// node ID for a task of a global service.
     pub fn slot_name(&self) -> String {
@@ -84,6 +89,8 @@ pub enum TaskCause {
     Downloading,
     /// The managers cannot place the task, let it wait, or have given up on it.
     Orchestration,
+    /// The task's node is down, so the task's state is only the last one that is known.
+    NodeDown,
     Exited,
     /// The error quotes the output of the health check.
     Unhealthy,

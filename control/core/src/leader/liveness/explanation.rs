@@ -3,6 +3,8 @@
 //! A leader that has lost its own network sees all workers fail at once. As in Kubernetes' rule for unhealthy zones, the
 //! leader then waits longer. It does not wait for ever, because a switch or a rack can really fail.
 
+use std::time::Duration;
+
 use super::{BOOT_GRACE, Liveness, REACHABLE_DELAY_FACTOR};
 use crate::id::NodeId;
 use crate::object::{Node, NodeState, Silence};
@@ -10,7 +12,16 @@ use crate::spec::Role;
 use crate::store::Store;
 use crate::time::Timestamp;
 
+/// Time for which the workers that were lost together can still return to their tasks after those were replaced.
+const RETURN_GRACE: Duration = Duration::from_mins(15);
+
 impl Liveness {
+    /// Counts `node`, whose tasks are replaced at `replace_at`, among the workers that were lost together.
+    pub(super) fn expect_return(&mut self, node: NodeId, replace_at: Timestamp) {
+        self.lost_together.insert(node);
+        self.lost_together_until = self.lost_together_until.max(Some(replace_at + RETURN_GRACE));
+    }
+
     /// Postpones the replacement of tasks if at least two workers, and most of them, have just fallen silent. Managers do
     /// not count, because the leader's quorum proves nothing about its path to the workers.
     pub(super) fn detect_widespread_silence(&mut self, store: &Store, now: Timestamp) {
@@ -24,11 +35,14 @@ impl Liveness {
             return;
         }
         let wait = BOOT_GRACE.max(self.replace_after.saturating_mul(REACHABLE_DELAY_FACTOR));
-        for (node, deadline) in recent {
-            if self.lost_together.insert(*node) {
-                deadline.down_at = deadline.down_at.max(deadline.last_seen + wait);
-                self.changed.insert(*node);
-            }
+        let new = recent.into_iter().filter(|(node, _)| !self.lost_together.contains(node));
+        let postponed = new.map(|(node, deadline)| {
+            deadline.down_at = deadline.down_at.max(deadline.last_seen + wait);
+            (*node, deadline.down_at)
+        });
+        for (node, replace_at) in postponed.collect::<Vec<_>>() {
+            self.expect_return(node, replace_at);
+            self.changed.insert(node);
         }
     }
 

@@ -290,3 +290,98 @@ fn restore_does_not_adopt_task_on_old_generation_of_volume() {
     assert!(cluster.store.task(restarted.id).is_none());
     assert_eq!(cluster.running_on(node(3)), []);
 }
+
+#[test]
+fn workers_that_died_together_block_nothing_and_are_given_up() {
+    let (mut cluster, _, api) = application(UpdateOrder::StopFirst);
+    let web = cluster.create_service(service_spec("web", 4)).unwrap();
+    converge(&mut cluster, web, 4);
+    [3, 4].into_iter().for_each(|number| cluster.silence(node(number)));
+    cluster.run_for(secs(20));
+    cluster.update_service(api, |spec| spec.task.force_update += 1).unwrap();
+    cluster.run_for(secs(200));
+    assert_eq!((update_state(&cluster, api), cluster.live(web).len()), (UpdateState::Completed, 6));
+    cluster.run_for(Duration::from_mins(15));
+    assert_eq!(by_node(&cluster, web).into_keys().collect::<Vec<_>>(), [node(1), node(2)]);
+}
+
+#[test]
+fn relaxed_placement_lets_replacement_of_dead_task_start() {
+    let mut cluster = VirtualCluster::new(2, 7);
+    let mut spec = service_spec("web", 2);
+    spec.task.placement.max_replicas_per_node = 1;
+    let web = cluster.create_service(spec).unwrap();
+    converge(&mut cluster, web, 2);
+    cluster.silence(node(2));
+    cluster.run_for(secs(15));
+    cluster.update_service(web, |spec| spec.task.placement.max_replicas_per_node = 2).unwrap();
+    cluster.run_for(secs(30));
+    assert_eq!(by_node(&cluster, web), [(node(1), 2)].into());
+}
+
+#[test]
+fn failed_replacement_of_silent_task_is_reported() {
+    let job = ServiceMode::ReplicatedJob { max_concurrent: 2, total_completions: 2 };
+    for mode in [ServiceMode::Replicated { replicas: 2 }, job] {
+        let mut cluster = VirtualCluster::new(2, 7);
+        let mut spec = ServiceSpec { mode, ..service_spec("web", 2) };
+        spec.task.restart.max_attempts = 1;
+        let web = cluster.create_service(spec).unwrap();
+        converge(&mut cluster, web, 2);
+        let breaks = Some((TaskState::Starting, TaskState::Failed));
+        cluster.set_behaviour(Behaviour { breaks, ..Behaviour::default() });
+        cluster.silence(node(2));
+        cluster.run_for(secs(30));
+        assert!(cluster.store.failed_task(cluster.store.service(web).unwrap()).is_some(), "{mode:?}");
+    }
+}
+
+fn singleton() -> ServiceSpec {
+    let mut spec = service_spec("singleton", 1);
+    spec.labels.insert(AT_MOST_ONCE.to_owned(), "on".to_owned());
+    spec
+}
+
+/// Runs the cluster for 30 seconds, and returns the highest number of tasks that ran at once.
+fn most_running(cluster: &mut VirtualCluster) -> usize {
+    let mut most = 0;
+    for _ in 0..300 {
+        cluster.run_for(Duration::from_millis(100));
+        let count = |number| cluster.agent(node(number)).running().count();
+        most = most.max((1..=3).map(count).sum());
+    }
+    most
+}
+
+#[test]
+fn restored_singleton_waits_for_task_that_cannot_be_adopted() {
+    let mut cluster = VirtualCluster::new(3, 7);
+    slow_starts(&mut cluster);
+    let service = cluster.create_service(singleton()).unwrap();
+    converge(&mut cluster, service, 1);
+    let backup = cluster.store.clone();
+    cluster.update_service(service, |spec| spec.task.force_update += 1).unwrap();
+    cluster.run_for(secs(30));
+    let updated = cluster.live(service).remove(0);
+    cluster.restore(&backup);
+    cluster.run_until(secs(20), |it| it.store.task(updated.id).is_some()).unwrap();
+    assert_eq!(cluster.store.task(updated.id).unwrap().desired_state, TaskState::Shutdown);
+    assert_eq!(most_running(&mut cluster), 1);
+    assert_eq!((cluster.running(service), is_live(&cluster, &updated)), (1, false));
+}
+
+#[test]
+fn recreated_singleton_waits_for_silent_task_of_removed_service() {
+    let mut cluster = VirtualCluster::new(3, 7);
+    cluster.update_node(node(1), |it| it.availability = Availability::Drain).unwrap();
+    let removed = cluster.create_service(singleton()).unwrap();
+    converge(&mut cluster, removed, 1);
+    let silent = cluster.live(removed)[0].node.unwrap();
+    cluster.silence(silent);
+    cluster.run_for(secs(20));
+    cluster.remove_service(removed).unwrap();
+    let service = cluster.create_service(singleton()).unwrap();
+    assert_eq!((most_running(&mut cluster), cluster.running(service)), (1, 0));
+    cluster.resume(silent);
+    assert_eq!((most_running(&mut cluster), cluster.running(service)), (1, 1));
+}

@@ -69,7 +69,7 @@ fn counts(draft: &Draft<'_>, service: &Service, task: &Task, takeover: Timestamp
 }
 
 /// Returns whether the orchestrator requested the task's shutdown before the task ended. This happens, for example,
-/// when the task's node goes down. Such a task does not count as a failure of the rolling update, even if its agent
+/// when the task's node is drained. Such a task does not count as a failure of the rolling update, even if its agent
 /// later reports it as failed.
 ///
 /// Either of these conditions shows that the shutdown was requested:

@@ -47,7 +47,7 @@ impl SlotProgress {
     pub(super) fn of(draft: &Draft<'_>, service: &Service, slot: Slot, takeover: Timestamp) -> Self {
         let tasks = slot.tasks(draft.store());
         // A task with the new spec counts as an attempt to update this replica. The exception is a task that the
-        // orchestrator has shut down, for example because the task's node went down.
+        // orchestrator has shut down, for example because the task's node was drained.
         let is_attempt = |task: &Task| {
             task.spec_version == service.spec_version && (task.should_run() || ended_by_itself(task))
         };

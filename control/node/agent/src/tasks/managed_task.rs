@@ -260,10 +260,10 @@ impl ManagedTask {
         Some(ContainerStatus { health, ..container })
     }
 
-    /// Returns the task's summary for a new session, unless the task has been told to stop.
+    /// Returns the task's summary for a new session, unless the managers do not schedule the task.
     pub fn held(&self) -> Option<HeldTask> {
-        (self.run.wanted < Wanted::Stopped && !self.is_local())
-            .then(|| HeldTask::new(&self.task, &self.status))
+        let is_stopping = self.run.wanted >= Wanted::Stopped;
+        (!self.is_local()).then(|| HeldTask { is_stopping, ..HeldTask::new(&self.task, &self.status) })
     }
 
     pub fn report(&mut self, report: Report) {

@@ -31,6 +31,7 @@ pub async fn adopt_tasks(inner: &Arc<Inner>) -> Result<(), RuntimeError> {
             && let Some(state) = state_of(inner, &dir, &record).await?
         {
             let entry = inner.tasks.adopt(record, state, dir.times());
+            entry.recall_stop(dir.path());
             match entry.state() {
                 RunState::Running { .. } => exit_watcher::start(inner, task, &entry),
                 RunState::Exited { code } => exit_watcher::detect_interruption(inner, &entry, code).await,

@@ -180,7 +180,13 @@ fn redact_text(key: &str, text: &str) -> Option<String> {
 /// quote commands and mount options.
 fn redact_error(fields: &mut serde_json::Map<String, Value>, key: &str, cause: &str) {
     let shown = match fields.get(cause).and_then(|it| serde_json::from_value(it.clone()).ok()) {
-        Some(TaskCause::Downloading | TaskCause::Orchestration | TaskCause::Exited | TaskCause::Killed) => {
+        Some(
+            TaskCause::Downloading
+            | TaskCause::Orchestration
+            | TaskCause::NodeDown
+            | TaskCause::Exited
+            | TaskCause::Killed,
+        ) => {
             return;
         }
         Some(TaskCause::Unhealthy) => "task: unhealthy container",

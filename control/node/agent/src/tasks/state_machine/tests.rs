@@ -356,6 +356,8 @@ fn recovered_task_resumes_from_state_reported_by_runtime() {
     use TaskState::{Complete, Preparing, Ready, Running, Starting};
     let found = |state| Some((prepared(), state));
     let up = RunState::Running { pid: 7 };
+    let (err, cause) = (LOST.to_owned(), Some(TaskCause::Exited));
+    let lost = Step::Report(Report { state: TaskState::Failed, message: "lost", err, cause });
     let cases = [
         ("still running", Running, found(up.clone()), Step::Wait),
         ("started, unreported", Starting, found(up.clone()), Step::Wait),
@@ -365,23 +367,8 @@ fn recovered_task_resumes_from_state_reported_by_runtime() {
             found(RunState::Exited { code: 3 }),
             report_failure(TaskCause::Exited, "task: non-zero exit (3)"),
         ),
-        (
-            "vanished",
-            Running,
-            None,
-            Step::Report(Report {
-                state: TaskState::Failed,
-                message: "lost",
-                err: LOST.to_owned(),
-                cause: Some(TaskCause::Exited),
-            }),
-        ),
-        (
-            "vanished while starting",
-            Starting,
-            None,
-            report_failure(TaskCause::Exited, "task: non-zero exit (137)"),
-        ),
+        ("vanished", Running, None, lost.clone()),
+        ("vanished while starting", Starting, None, lost),
         ("not started", Preparing, None, Step::Run(Operation::Prepare)),
         ("prepared, then lost its namespace", Ready, None, Step::Run(Operation::Prepare)),
         (
