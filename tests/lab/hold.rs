@@ -203,6 +203,34 @@ fn start_first_update_fails_if_task_never_listens() {
 
 #[test]
 #[ignore = "slow"]
+fn old_task_serves_while_update_changes_target_port() {
+    let options = format!("--update-order start-first --update-monitor 1s -p {HOST}:80/http");
+    let (lab, ..) = caller_and_web("htarget", &options);
+    let update = |from: u16, to: u16, options: &str| {
+        lab.must(&format!(
+            "service update {options} --publish-rm {from} --publish-add 8080:{to} \
+             --label-add mesh.http={HOST}:{to} --env-add WHOAMI_PORT=81 web"
+        ));
+    };
+    let assert_served_by = |task: &str| {
+        lab.wait_converged();
+        for to in [on(1, 8080), on(2, 8080), on(1, 80)] {
+            let response = lab.client(|| fetch(to)).unwrap();
+            assert!(response.contains(task), "{to}: {response}");
+        }
+    };
+    let old = lab.running("web").remove(0).id;
+    update(80, 82, "-d");
+    lab.wait("the new task", || lab.must("service ps --no-trunc web").contains("port 82").then_some(()));
+    assert_served_by(&old);
+    update(82, 81, "-q");
+    let new = lab.running("web").remove(0).id;
+    assert_ne!(new, old);
+    assert_served_by(&new);
+}
+
+#[test]
+#[ignore = "slow"]
 fn canary_that_never_listens_is_rolled_back() {
     let options = "--replicas 2 --container-label mesh.start-grace=5s --update-failure-action rollback";
     let (lab, caller, web) = caller_and_web("hcanary", options);

@@ -30,7 +30,7 @@ use crate::balancing::{Balancing, Canary};
 use crate::content::{ContentView, Data};
 use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
 use crate::label::DEFAULT_WEIGHT;
-use crate::object::{CertificateView, EndpointId, Expectation, Task, Vni};
+use crate::object::{CertificateView, EndpointId, Expectation, FormerTargets, Task, Vni};
 use crate::port::{Port, Protocol, PublishMode};
 use crate::spec::Role;
 
@@ -349,6 +349,8 @@ pub struct ServiceView {
     /// See [`HOLD`](crate::label::HOLD).
     #[n(13)]
     pub hold: Duration,
+    #[cbor(n(14), skip_if = "mesh_encoding::is_default")]
+    pub former_targets: FormerTargets,
 }
 
 /// A published port of a service, as sent to nodes.

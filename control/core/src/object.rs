@@ -2,6 +2,7 @@
 
 mod certificate;
 mod cron;
+mod former_targets;
 mod local_data;
 mod network;
 mod node;
@@ -34,6 +35,7 @@ pub use certificate::{
     AcmeAccount, Cause, Certificate, CertificateView, Failure, HttpsKeys, Issued, Issuer, Order, Resolution,
 };
 pub use cron::{EndedRun, ScheduleStatus};
+pub use former_targets::FormerTargets;
 pub use local_data::{AnonymousVolumes, DirectoryPin, LocalData};
 pub use network::{GATEWAY_NETWORK, Network, TaskEndpoint};
 pub use node::{ManagerStatus, Node, NodeDescription, NodeState, NodeStatus, Silence};

@@ -93,6 +93,7 @@ fn sample(bits: u8) -> AssignmentSet {
     };
     let service = ServiceView {
         hold: Duration::ZERO,
+        former_targets: crate::object::FormerTargets::default(),
         name: format!("web{bits}"),
         created: 1,
         balancing: Balancing::default(),

@@ -362,6 +362,7 @@ pub(super) fn service(
         requests: labels.requests(),
         callers: has_vip.then(callers).flatten(),
         hold: labels.hold,
+        former_targets: service.release.former_targets.clone(),
         canary: service.rejected_canary().or_else(|| service.canary()),
         clients: clients.filter(|_| is_public).cloned(),
         vips: vips.map(|(network, address)| (*network, *address)).collect(),

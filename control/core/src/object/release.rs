@@ -3,7 +3,7 @@
 use minicbor::{Decode, Encode};
 use sha2::{Digest, Sha256};
 
-use super::Meta;
+use super::{FormerTargets, Meta};
 use crate::id::{RevisionKey, ServiceId};
 use crate::spec::{ServiceMode, ServiceSpec};
 
@@ -23,6 +23,8 @@ pub struct Release {
     /// The pruned services whose data this service has taken over. Its tasks start only when theirs have stopped.
     #[n(3)]
     pub predecessors: Vec<ServiceId>,
+    #[cbor(n(4), skip_if = "mesh_encoding::is_default")]
+    pub former_targets: FormerTargets,
 }
 
 /// The services of a stack as one deployment or rollback has defined them. The highest number is the current revision.

@@ -4,7 +4,8 @@
 use crate::allocate;
 use crate::canary_analysis::{Analysis, Verdict};
 use crate::id::{ConfigKind, SecretKind};
-use crate::object::{Service, UpdateFailure, UpdateState};
+use crate::object::{FormerTargets, Service, UpdateFailure, UpdateState};
+use crate::orchestrate::outdated::is_outdated;
 use crate::orchestrate::{canary, dependencies, update_status};
 use crate::refusal::Refusal;
 use crate::spec::{ServiceSpec, TaskSpec};
@@ -154,6 +155,9 @@ fn with_spec(store: &Store, old: &Service, spec: ServiceSpec, now: Timestamp) ->
             service.begin_run(None, now);
         }
     }
+    let tasks = store.service_tasks(old.id).filter(|task| !task.status.state.is_final());
+    let tasks: Vec<_> = tasks.map(|task| (&**task, is_outdated(store, &service, task))).collect();
+    service.release.former_targets = FormerTargets::after_change(old, &service, &tasks);
     service.adopt_schedule(store, Some(&old.spec), now);
     Ok(service)
 }

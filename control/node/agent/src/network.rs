@@ -20,6 +20,7 @@ pub mod readiness;
 pub mod reconciler;
 pub mod recorder;
 pub(crate) mod renderer;
+mod target_ports;
 pub(crate) mod weights;
 
 use std::collections::BTreeSet;

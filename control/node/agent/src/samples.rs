@@ -9,7 +9,9 @@ use mesh_core::assignment::{
 };
 use mesh_core::balancing::Balancing;
 use mesh_core::id::{NetworkId, NodeId, ServiceId, TaskId};
-use mesh_core::object::{EndpointId, Expectation, Meta, Task, TaskEndpoint, TaskState, TaskStatus, Vni};
+use mesh_core::object::{
+    EndpointId, Expectation, FormerTargets, Meta, Task, TaskEndpoint, TaskState, TaskStatus, Vni,
+};
 use mesh_core::port::{Port, Protocol, PublishMode};
 use mesh_core::spec::{ContainerSpec, DnsConfig, Placement, Resources, RestartPolicy, TaskSpec};
 use mesh_core::time::Timestamp;
@@ -158,6 +160,7 @@ pub fn set() -> AssignmentSet {
         requests: mesh_route::RequestOptions::default(),
         callers: None,
         hold: mesh_core::label::DEFAULT_HOLD,
+        former_targets: FormerTargets::default(),
         canary: None,
         vips: [(net(INGRESS), address(0, 250)), (net(FRONT), address(1, 250))].into(),
         aliases: [(net(INGRESS), vec![]), (net(FRONT), vec!["WWW".into()])].into(),
@@ -180,6 +183,7 @@ pub fn set() -> AssignmentSet {
         requests: mesh_route::RequestOptions::default(),
         callers: None,
         hold: mesh_core::label::DEFAULT_HOLD,
+        former_targets: FormerTargets::default(),
         canary: None,
         vips: [(net(BACK), address(2, 250))].into(),
         aliases: [(net(BACK), vec![])].into(),

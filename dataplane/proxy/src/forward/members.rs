@@ -61,6 +61,7 @@ impl Members {
             let task = known.upgrade().unwrap_or_else(|| Arc::new(Task::new(backend)));
             *known = Arc::downgrade(&task);
             task.set_role(Some(backend.role));
+            crate::lock(&task.former_ports).clone_from(&backend.former_ports);
             #[expect(clippy::cast_precision_loss, reason = "weights need no precision")]
             let (role, weight) = (backend.role, backend.weight.max(1) as f64);
             let is_canary = self.canary.is_some_and(|it| it.version == backend.version);

@@ -1,6 +1,6 @@
 //! The connections to one task.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -69,6 +69,8 @@ pub(crate) struct Task {
     pub name: Arc<str>,
     pub version: u64,
     pub address: IpAddr,
+    /// See [`Backend::former_ports`].
+    pub(super) former_ports: Mutex<BTreeMap<u16, u16>>,
     /// `None` once the task has been removed.
     role: watch::Sender<Option<Role>>,
     in_flight: AtomicUsize,
@@ -168,10 +170,16 @@ impl Task {
             name: backend.task.as_str().into(),
             version: backend.version,
             address: backend.address,
+            former_ports: Mutex::default(),
             role: watch::Sender::new(Some(backend.role)),
             in_flight: AtomicUsize::new(0),
             pool: Mutex::default(),
         }
+    }
+
+    /// Returns the port on which this task receives the requests for `target`.
+    fn port(&self, target: Target<'_>) -> u16 {
+        lock(&self.former_ports).get(&target.port).copied().unwrap_or(target.port)
     }
 
     pub(super) fn in_flight(&self) -> usize {
@@ -228,7 +236,7 @@ impl Task {
         let idle_timeout = if grpc::is_call(head) { GRPC_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
         let mut key = Key {
             uploader: None,
-            port: target.port,
+            port: self.port(target),
             owner: owner(target, is_http2).map(|it| it.id),
             is_http2,
             tls: (target.protocol == BackendProtocol::Https)
@@ -316,7 +324,7 @@ impl Task {
             socket.bind((alias.address, 0).into())?;
         }
         tokio::select! {
-            stream = timeout(CONNECT_TIMEOUT, socket.connect((self.address, target.port).into())) => stream?,
+            stream = timeout(CONNECT_TIMEOUT, socket.connect((self.address, self.port(target)).into())) => stream?,
             () = self.removed() => Err(ErrorKind::HostUnreachable.into()),
         }
     }

@@ -1,5 +1,6 @@
 //! The description of a service's tasks that meshd sends to both proxies.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use mesh_route::RequestOptions;
@@ -49,6 +50,9 @@ pub struct Backend {
     pub weight: u64,
     #[n(4)]
     pub role: Role,
+    /// The ports that an outdated task has instead of those of the current routes, by the route's port.
+    #[cbor(n(5), skip_if = "mesh_encoding::is_default")]
+    pub former_ports: BTreeMap<u16, u16>,
 }
 
 /// The requests that a task receives.

@@ -87,3 +87,19 @@ async fn waiting_requests_are_bounded_and_delay_no_other_service() {
     assert_eq!(statuses(&world.get("/other", "").await), [200]);
     assert_eq!(world.counts().outcomes(true), (2, 1), "the other requests still wait");
 }
+
+#[tokio::test]
+async fn outdated_task_serves_route_on_its_former_port() {
+    let (mut world, old) = World::with_task(Options::default()).await;
+    let new = Task::start("127.0.0.2:0").await;
+    world.edit("web", |web| {
+        web.routing.routes[0].port = new.address.port();
+        web.upstream.backends[0].former_ports = [(new.address.port(), old.address.port())].into();
+        web.upstream.backends.push(backend(new.address.ip()));
+        web.upstream.method = mesh_proxy::forward::Method::RoundRobin;
+    });
+    for _ in 0..10 {
+        assert_eq!(statuses(&world.get("/", "").await), [200]);
+    }
+    assert_eq!((old.take().is_empty(), new.take().is_empty(), world.counts().retries), (false, false, 0));
+}

@@ -157,7 +157,14 @@ pub fn total(report: &Report) -> Counts {
 }
 
 pub fn backend(address: IpAddr) -> Backend {
-    Backend { task: address.to_string(), address, version: 1, weight: 1, role: Role::Preferred }
+    Backend {
+        task: address.to_string(),
+        address,
+        version: 1,
+        weight: 1,
+        role: Role::Preferred,
+        former_ports: [].into(),
+    }
 }
 
 pub fn protected() -> Options {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_core::assignment::{AssignmentSet, EndpointView, ServiceView};
 use mesh_core::balancing;
 use mesh_core::id::{NetworkId, ServiceId};
-use mesh_core::object::EndpointId;
+use mesh_core::object::{EndpointId, GATEWAY_NETWORK};
 use mesh_proxy::forward::{Backend, Canary, Method, Role, Upstream};
 
 use crate::network::desired_network::{keep_best, prefer_near};
@@ -61,6 +61,12 @@ fn backends(
             address: view.address,
             version: view.spec_version,
             weight: weight(view),
+            // The callers of a VIP choose the port themselves.
+            former_ports: if view.network == GATEWAY_NETWORK {
+                service.former_targets.tcp_ports(view.spec_version)
+            } else {
+                BTreeMap::new()
+            },
         })
     };
     tasks.into_iter().filter_map(backend).collect()

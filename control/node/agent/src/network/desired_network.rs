@@ -21,7 +21,7 @@ use crate::network::facts::{HoldScope, LocalFacts, LocalTask};
 use crate::network::kept_addresses::kept_addresses;
 use crate::network::reachability::{has_dead_tunnel, is_lost, is_usable, prefer};
 use crate::network::weights::set_weights;
-use crate::network::{egress, gateway_network, holds};
+use crate::network::{egress, gateway_network, holds, target_ports};
 
 /// Computes the node's desired networks, endpoints, VIPs and published ports. `Dataplane::apply` programs the result
 /// into the kernel.
@@ -271,10 +271,14 @@ fn published(
                 port::PublishMode::Ingress => (HoldScope::Cluster, &everywhere),
                 port::PublishMode::Host => (HoldScope::Node, &here),
             };
+            let (target, others) =
+                target_ports::choose(set, facts, service, *port, everywhere.union(&inactive));
+            let inactive = &(&inactive - backends) | &(backends & &others);
+            let (port, backends) = (PublishedView { target, ..*port }, backends - &others);
             let hold_until = holds::deadline(set, &facts.holds, *id, scope);
             // Another service may be using a host-mode port that this service has no task for.
             (scope == HoldScope::Cluster || !backends.is_empty() || hold_until.is_some())
-                .then(|| published_port(service, *port, backends.clone(), &inactive - backends, hold_until))
+                .then(|| published_port(service, port, backends, inactive, hold_until))
         })
     });
     ports.collect()

@@ -338,8 +338,12 @@ impl ManagedTask {
             return None;
         }
         let routed = self.task.gateway_endpoint().map(|endpoint| {
-            let routing = set.services.get(&self.task.service).map(|service| &service.routing);
+            let service = set.services.get(&self.task.service);
+            let routing = service.map(|service| &service.routing);
+            let former =
+                service.map(|it| it.former_targets.tcp_ports(self.task.spec_version)).unwrap_or_default();
             let ports = self.last_routing.as_ref().or(routing).into_iter().flat_map(|it| it.ports());
+            let ports = ports.map(|port| former.get(&port).copied().unwrap_or(port));
             (endpoint.clone(), Policy::of_routes(self.task.service.bits(), ports))
         });
         Some(LocalTask {

@@ -33,6 +33,7 @@ impl Simulation {
             version,
             weight: 1,
             role: Role::Preferred,
+            former_ports: [].into(),
         };
         self.upstream.backends = (0..).zip(versions).map(backend).collect();
         self.upstream.canary = versions.contains(&2).then_some(Canary { version: 2, percent: 10 });

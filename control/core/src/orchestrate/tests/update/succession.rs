@@ -123,3 +123,50 @@ fn rollout_fails_if_replacement_never_listens_on_the_new_target_port() {
     state_after(&[80], 600, |it| matches!(it, State::Failed(Failure::NotListening(_, 82))));
     state_after(&[82], 600, |it| matches!(it, State::Complete(_)));
 }
+
+/// Returns the ports that the nodes use for the tasks of the first version, by their current target port.
+fn former_ports(cluster: &VirtualCluster, service: ServiceId) -> Vec<(u16, u16)> {
+    let set = full(&cluster.store, node(1), &NodeDirectory::of(&cluster.store));
+    set.services[&service].former_targets.tcp_ports(1).into_iter().collect()
+}
+
+#[test]
+fn outdated_task_keeps_its_target_port_until_rollback() {
+    let (mut cluster, service) = serving(UpdateOrder::StartFirst, PublishMode::Ingress);
+    cluster.set_image_behaviour(NEXT, Behaviour { step: secs(100), ..Behaviour::default() });
+    for target in [82, 83] {
+        let change = |spec: &mut ServiceSpec| {
+            NEXT.clone_into(&mut spec.task.container.image);
+            spec.endpoint.ports[0].target = Port::new(target).unwrap();
+        };
+        cluster.update_service(service, change).unwrap();
+        cluster.run_for(secs(1));
+        assert_eq!(former_ports(&cluster, service), [(target, 80)]);
+    }
+    cluster.rollback_service(service).unwrap();
+    assert_eq!(former_ports(&cluster, service), []);
+}
+
+#[test]
+fn route_keeps_its_port_unless_task_stays_or_listens_or_ports_merge() {
+    for (routes, image, listening, expected) in [
+        ("a.test:92,b.test:91", NEXT, &[90, 91][..], &[(92, 90)][..]),
+        ("a.test:92,b.test:91", GOOD, &[90, 91], &[]),
+        ("a.test:92,b.test:91", NEXT, &[90, 92], &[]),
+        ("a.test:92,b.test:92", NEXT, &[90, 91], &[]),
+    ] {
+        let (mut cluster, service) = serving(UpdateOrder::StartFirst, PublishMode::Ingress);
+        let update = |cluster: &mut VirtualCluster, routes: &str, image: &str| {
+            let change = |spec: &mut ServiceSpec| {
+                image.clone_into(&mut spec.task.container.image);
+                spec.labels.insert(crate::label::HTTP.to_owned(), routes.to_owned());
+            };
+            cluster.update_service(service, change).unwrap();
+        };
+        update(&mut cluster, "a.test:90,b.test:91", GOOD);
+        let old = cluster.live(service)[0].id;
+        report_ports(&mut cluster, old, listening);
+        update(&mut cluster, routes, image);
+        assert_eq!(former_ports(&cluster, service), expected, "{routes} {image} {listening:?}");
+    }
+}

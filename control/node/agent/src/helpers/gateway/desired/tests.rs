@@ -80,3 +80,12 @@ fn gateway_table_follows_recreated_service_and_node_constraint() {
     set.services[&ServiceId::from_bits(1)].routing = Arc::default();
     assert_eq!(tasks(&set), None);
 }
+
+#[test]
+fn gateway_gets_former_port_only_for_outdated_tasks() {
+    let mut set = routed();
+    web(&mut set).former_targets.0.insert((1, mesh_core::port::Protocol::Tcp, 81), 80);
+    let backends = render(&mut Incremental::default(), &set, &samples::facts()).unwrap();
+    let ports: Vec<_> = backends.iter().map(|it| it.former_ports.get(&81).copied()).collect();
+    assert_eq!(ports, [Some(80), Some(80), None]);
+}
