@@ -72,6 +72,10 @@ pub(crate) enum Error {
     Timeout,
     #[error("the call's deadline has passed")]
     Deadline,
+    #[error("your address may no longer use this route")]
+    Denied,
+    #[error("the route has changed while the request was waiting")]
+    RouteChanged,
     #[error(transparent)]
     Upload(#[from] UploadError),
 }
@@ -92,7 +96,10 @@ impl Error {
 
     pub fn grpc_status(&self) -> GrpcStatus {
         match self {
-            Self::NoTask | Self::Connect(_) | Self::Gone | Self::Unsupported => GrpcStatus::UNAVAILABLE,
+            Self::NoTask | Self::Connect(_) | Self::Gone | Self::Unsupported | Self::RouteChanged => {
+                GrpcStatus::UNAVAILABLE
+            }
+            Self::Denied => GrpcStatus::PERMISSION_DENIED,
             Self::Exchange(error) => grpc::status_of_error(error),
             Self::Timeout | Self::Deadline => GrpcStatus::DEADLINE_EXCEEDED,
             Self::Upload(UploadError::TooLarge) => GrpcStatus::RESOURCE_EXHAUSTED,
@@ -117,6 +124,9 @@ pub(crate) struct Target<'a> {
     pub isolates_body: bool,
     /// Whether the request waits during a [hold](Upstream::hold_until).
     pub may_wait: bool,
+    /// The gateway's check of the current access rules, which precedes each attempt. The request proxy needs none,
+    /// because the eBPF programs apply network policy to its connections.
+    pub recheck: Option<&'a (dyn Fn() -> Result<(), Error> + Sync)>,
 }
 
 impl<'a> Target<'a> {
@@ -130,7 +140,17 @@ impl<'a> Target<'a> {
             sticky: None,
             isolates_body: false,
             may_wait: true,
+            recheck: None,
         }
+    }
+
+    /// Fails if the access rules have changed since the request arrived, and no longer admit it.
+    fn check_access(&self, record: &mut Record) -> Result<(), Error> {
+        let result = self.recheck.map_or(Ok(()), |recheck| recheck());
+        if matches!(result, Err(Error::Denied)) {
+            record.conclude(|counts| counts.denied += 1);
+        }
+        result
     }
 
     /// Returns whether the task receives the request in HTTP/2.
@@ -205,6 +225,7 @@ async fn try_tasks(
             Some(attempt) => attempt,
             None => balancer.attempt_after_wait(target, &mut waiter, record).await?,
         };
+        target.check_access(record)?;
         if let Some(deadline) = record.deadline.filter(|_| is_late) {
             grpc::set_timeout(&mut head.headers, deadline - Instant::now());
         }
@@ -269,6 +290,7 @@ pub(crate) async fn connect(
             None => balancer.attempt_after_wait(target, &mut waiter, record).await,
         };
         let attempt = attempt.inspect_err(|error| record.fail(error)).ok()?;
+        target.check_access(record).ok()?;
         let was_held = waiter.is_held();
         let task = Arc::clone(&attempt.task);
         record.begin(attempt);

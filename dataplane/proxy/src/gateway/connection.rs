@@ -125,7 +125,8 @@ async fn pass_on(
         record.conclude(|counts| counts.denied += 1);
         return None;
     }
-    let target = Target::new(permit.connection.caller(), client, port);
+    let recheck = || service.recheck(client, port, None);
+    let target = Target { recheck: Some(&recheck), ..Target::new(permit.connection.caller(), client, port) };
     let (mut backend, task) = forward::connect(&service.balancer, target, &mut record).await?;
     if fallback.proxy_protocol {
         let (source, mut own) =

@@ -151,7 +151,8 @@ impl<'a> Router<'a> {
             return Err(self.deny());
         }
         self.remove_identity(service);
-        self.forward(service, self.target(port)).await
+        let recheck = || service.recheck(client, port, None);
+        self.forward(service, Target { recheck: Some(&recheck), ..self.target(port) }).await
     }
 
     async fn serve(&mut self, entry: &Entry, host: &Host, path: &RequestPath) -> Result<Response, Refusal> {
@@ -191,9 +192,10 @@ impl<'a> Router<'a> {
         let sticky = options.sticky_cookie.as_ref().and_then(|name| self.sticky_task(name));
         self.has_replaced |= forwarded::set_all(&mut self.exchange.head.headers, &parsed.request_headers);
 
-        let mut response = self
-            .forward(service, Target { protocol: options.backend, sticky, ..self.target(route.port) })
-            .await?;
+        let recheck = || service.recheck(client, route.port, Some((route, host, path)));
+        let target =
+            Target { protocol: options.backend, sticky, recheck: Some(&recheck), ..self.target(route.port) };
+        let mut response = self.forward(service, target).await?;
         let task = self.exchange.task().filter(|id| sticky != Some(*id));
         if let Some((name, id)) = options.sticky_cookie.as_ref().zip(task) {
             let path = route.path.as_str().trim_start_matches('/');

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::UNIX_EPOCH;
 
+use arc_swap::ArcSwap;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::uri::PathAndQuery;
 use imbl::OrdMap;
@@ -19,7 +20,7 @@ use rustls::sign::CertifiedKey;
 
 use super::auth::Passwords;
 use super::protocol::{self, Certificate, Settings, Status, Update};
-use crate::forward::Balancer;
+use crate::forward::{Balancer, Error};
 use crate::lock;
 use crate::report::{Edge, Source};
 use crate::table::remove_unlisted;
@@ -54,7 +55,9 @@ pub struct Service {
     /// The number of requests with each verdict of `mesh.clients`, since the rules or the routes last changed.
     verdicts: Mutex<BTreeMap<Verdict, u64>>,
     /// The table's entry, without its upstream.
-    source: protocol::Service,
+    source: Arc<protocol::Service>,
+    /// The newest `source`, which all versions of the service share.
+    latest: Arc<ArcSwap<protocol::Service>>,
 }
 
 impl Service {
@@ -73,6 +76,48 @@ impl Service {
         let is_admitted = verdict != Verdict::Denied;
         *lock(&self.verdicts).entry(verdict).or_default() += 1;
         is_admitted
+    }
+
+    /// Fails if the service's newest rules do not admit a request that this version has admitted. `routed` holds the
+    /// request's route, host and path, or is `None` for the fallback.
+    pub(super) fn recheck(
+        &self,
+        client: IpAddr,
+        mut port: u16,
+        routed: Option<(&Route, &Host, &RequestPath)>,
+    ) -> Result<(), Error> {
+        let latest = self.latest.load();
+        if Arc::ptr_eq(&latest, &self.source) {
+            return Ok(());
+        }
+        if let Some((old, host, path)) = routed {
+            let wildcard = host.wildcard();
+            let routes = latest
+                .routing
+                .routes
+                .iter()
+                .filter(|it| it.host == *host || Some(&it.host) == wildcard.as_ref());
+            let selected = mesh_route::select(routes, path, |route| (self.name.as_str(), route));
+            let new =
+                selected.ok().flatten().filter(|it| it.disabled.is_none()).ok_or(Error::RouteChanged)?;
+            if !new.admits(client) {
+                return Err(Error::Denied);
+            }
+            let has_other_users = new.options.basic_auth.as_ref().is_some_and(|name| {
+                old.options.basic_auth.as_ref().and_then(|it| self.source.secrets.get(it))
+                    != latest.secrets.get(name)
+                    || old.options.basic_auth.is_none()
+            });
+            let forward_auth = &new.options.forward_auth;
+            // The request cannot be authenticated again, because its path and headers have been rewritten.
+            if has_other_users || (forward_auth.is_some() && *forward_auth != old.options.forward_auth) {
+                return Err(Error::RouteChanged);
+            }
+            port = new.port;
+        }
+        let is_denied =
+            latest.clients.as_ref().is_some_and(|it| policy_verdict(it, client, port) == Verdict::Denied);
+        if is_denied { Err(Error::Denied) } else { Ok(()) }
     }
 
     pub fn policy_counts(&self) -> impl Iterator<Item = PolicyCount> {
@@ -152,11 +197,17 @@ impl Routes {
     fn set_service(&mut self, name: String, mut source: protocol::Service) {
         let old = self.services.get(&name).cloned();
         let balancer = old.as_ref().map(|old| Arc::clone(&old.balancer)).unwrap_or_default();
-        balancer.update(std::mem::take(&mut source.upstream));
-        match old {
-            Some(old) if old.source == source => return,
-            Some(old) => self.remove(&old),
-            None => {}
+        let upstream = std::mem::take(&mut source.upstream);
+        if old.as_ref().is_some_and(|old| *old.source == source) {
+            return balancer.update(upstream);
+        }
+        let (source, latest) =
+            (Arc::new(source), old.as_ref().map(|old| Arc::clone(&old.latest)).unwrap_or_default());
+        // The rules change first, because new tasks release the waiting requests.
+        latest.store(Arc::clone(&source));
+        balancer.update(upstream);
+        if let Some(old) = old {
+            self.remove(&old);
         }
         if source.routing.is_empty() {
             return;
@@ -180,6 +231,7 @@ impl Routes {
             is_restricted,
             verdicts: Mutex::default(),
             source,
+            latest,
         });
         for mut route in service.source.routing.routes.iter().cloned() {
             let parsed = Parsed::new(&route, &service.source).unwrap_or_else(|reason| {

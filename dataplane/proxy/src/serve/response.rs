@@ -45,7 +45,7 @@ pub(crate) enum Refusal {
 
 impl From<Refusal> for Response {
     fn from(refusal: Refusal) -> Self {
-        use forward::Error::{NoTask, Timeout, Upload};
+        use forward::Error::{Denied, NoTask, RouteChanged, Timeout, Upload};
         let mut response = text(format!("{refusal}\n"));
         *response.status_mut() = match refusal {
             Refusal::Moved(location) => {
@@ -61,7 +61,7 @@ impl From<Refusal> for Response {
                 StatusCode::BAD_REQUEST
             }
             Refusal::Headers => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
-            Refusal::Forbidden => StatusCode::FORBIDDEN,
+            Refusal::Forbidden | Refusal::Forward(Denied) => StatusCode::FORBIDDEN,
             Refusal::NoRoute => StatusCode::NOT_FOUND,
             Refusal::Forward(Upload(UploadError::Stalled)) => StatusCode::REQUEST_TIMEOUT,
             Refusal::Forward(Upload(UploadError::TooLarge)) => StatusCode::PAYLOAD_TOO_LARGE,
@@ -69,7 +69,7 @@ impl From<Refusal> for Response {
             Refusal::Limited => StatusCode::TOO_MANY_REQUESTS,
             Refusal::Unsupported => StatusCode::NOT_IMPLEMENTED,
             Refusal::Disabled | Refusal::Authenticator => StatusCode::SERVICE_UNAVAILABLE,
-            Refusal::Forward(NoTask) => {
+            Refusal::Forward(NoTask | RouteChanged) => {
                 // The value is the default restart delay, in seconds.
                 response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("5"));
                 StatusCode::SERVICE_UNAVAILABLE

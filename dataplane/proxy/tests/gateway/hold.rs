@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use mesh_policy::{Label, RuleList};
 use mesh_process::clock::monotonic_now;
-use mesh_route::Options;
+use mesh_proxy::gateway::protocol::Service;
+use mesh_route::{Options, Route};
 use mesh_traffic::Counts;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpSocket;
@@ -62,6 +64,34 @@ async fn expired_or_cancelled_hold_fails_with_retry_after() {
         });
         assert_has(&rest(client).await.to_lowercase(), &[" 503 ", "retry-after: 5"]);
         assert_eq!(world.counts().outcomes(true), (1, 1));
+    }
+}
+
+#[tokio::test]
+async fn waiting_request_obeys_rules_added_during_hold() {
+    fn add_inner_route(web: &mut Service) {
+        let outer = web.routing.routes[0].clone();
+        web.routing.routes.push(Route { path: "/admin".parse().unwrap(), options: protected(), ..outer });
+    }
+    type Change = fn(&mut Service);
+    let cases: [(Change, _); 5] = [
+        (|web| web.clients = Some(RuleList { label: Label::Clients, rules: [].into(), audit: false }), 403),
+        (|web| web.routing.routes[0].options.clients = Some(Vec::new()), 403),
+        (|web| web.routing.routes[0].options = protected(), 503),
+        (add_inner_route, 503),
+        (|web| web.routing.routes[0].options.compress = true, 200),
+    ];
+    for (change, status) in cases {
+        let (mut world, socket) = holding().await;
+        let client = open(world.http, &request("GET /admin", "")).await;
+        wait_until_held(&world, 1).await;
+        world.edit("web", change);
+        let task = Task::serve(socket.listen(8).unwrap());
+        assert_eq!(statuses(&rest(client).await), [status]);
+        assert_eq!(
+            (task.take().len(), world.counts().denied),
+            ((status == 200).into(), (status == 403).into())
+        );
     }
 }
 
