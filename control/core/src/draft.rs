@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::id::Entropy;
-use crate::object::{Cluster, EndpointId, Network, Node, Service, Task, TaskState, Volume, VolumeSet};
+use crate::object::{
+    Cluster, EndpointId, Network, Node, Revision, Service, Task, TaskState, Volume, VolumeSet,
+};
 use crate::store::{Change, Delta, Expect, Key, Object, Store, TRANSACTION_MAX, Transaction, Write};
 use crate::time::Timestamp;
 
@@ -109,6 +111,14 @@ impl<'a> Draft<'a> {
             let id = service.id;
             self.change(Key::Service(id), Change::Service(Delta { old, new: Some(Arc::new(service)) }));
         }
+    }
+
+    pub(crate) fn put_revision(&mut self, revision: Revision) {
+        let old = self.store.revisions(&revision.stack).find(|it| it.number == revision.number).cloned();
+        self.change(
+            Key::Revision(revision.key()),
+            Change::Revision(Delta { old, new: Some(Arc::new(revision)) }),
+        );
     }
 
     /// Stores a volume set, or deletes it if it has no volumes.

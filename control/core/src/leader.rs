@@ -458,11 +458,8 @@ impl Leader {
                 self.scheduler.recheck_volumes();
                 self.scheduler.reserve_for_volumes(&self.store, [&volume.name]);
             }
-            Object::Cluster(_)
-            | Object::Secret(_)
-            | Object::Config(_)
-            | Object::Certificate(_)
-            | Object::Revision(_) => {}
+            Object::Revision(revision) => self.orchestrator.successes.queue(&self.store, &revision.stack),
+            Object::Cluster(_) | Object::Secret(_) | Object::Config(_) | Object::Certificate(_) => {}
         }
     }
 

@@ -53,6 +53,7 @@ use crate::store::{Change, Delta, Store};
 use crate::time::Timestamp;
 use dependencies::Dependents;
 pub use obstacle::Obstacle;
+use rollout::SuccessRecorder;
 use slot::Slot;
 use update::{Updater, failures};
 pub(crate) use update_status::monitor_period;
@@ -67,6 +68,7 @@ pub(crate) struct Orchestrator {
     globals: BTreeSet<ServiceId>,
     dependents: Dependents,
     updater: Updater,
+    pub(crate) successes: SuccessRecorder,
 }
 
 impl Orchestrator {
@@ -81,12 +83,14 @@ impl Orchestrator {
             queue: WorkQueue::of(services),
             globals: globals.map(|service| service.id).collect(),
             updater: Updater::new(now),
+            successes: SuccessRecorder::new(store),
         }
     }
 
     /// Queues a reconciliation of each service and replica slot that is affected by `change`. The change is either
     /// committed or part of the transaction that the leader is building.
     pub(crate) fn observe(&mut self, store: &Store, change: &Change) {
+        self.successes.observe(store, change);
         match change {
             Change::Service(delta) => self.service_changed(store, delta),
             Change::Node(delta) => self.node_changed(store, delta),
@@ -182,13 +186,13 @@ impl Orchestrator {
     }
 
     pub(crate) fn has_work(&self) -> bool {
-        !self.queue.is_empty() || self.updater.has_work()
+        !self.queue.is_empty() || self.updater.has_work() || self.successes.has_work()
     }
 
     /// Returns the time at which the orchestrator's next timer expires. Each timer triggers the reconciliation of a
     /// replica slot or a rolling update.
     pub(crate) fn wake_at(&self) -> Option<Timestamp> {
-        [self.queue.wake_at(), self.updater.wake_at()].into_iter().flatten().min()
+        [self.queue.wake_at(), self.updater.wake_at(), self.successes.wake_at()].into_iter().flatten().min()
     }
 
     /// Reconciles the queued services and replica slots, and advances rolling updates. Adds the resulting writes to
@@ -210,6 +214,7 @@ impl Orchestrator {
         job::start_queued_jobs(&mut self.queue, draft);
         cron::plan(&mut self.queue, draft, self.updater.takeover);
         self.updater.plan(draft);
+        self.successes.plan(draft);
     }
 
     /// Reconciles every replica slot of a service. Returns `false` if it stopped early because `draft`, the transaction

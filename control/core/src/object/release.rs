@@ -57,6 +57,9 @@ pub struct Revision {
     /// Whether the revision had failed, or had not proved itself, when the next one replaced it.
     #[n(9)]
     pub was_abandoned: bool,
+    /// Whether the rollout has ever been complete. The leader sets this in `orchestrate/rollout/success.rs`.
+    #[cbor(n(10), skip_if = "mesh_encoding::is_default")]
+    pub has_succeeded: bool,
 }
 
 /// A service in a [`Revision`].

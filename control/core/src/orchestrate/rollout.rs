@@ -2,12 +2,14 @@
 
 mod replicas;
 mod stack;
+mod success;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use self::replicas::{Replica, Replicas};
 pub use self::stack::{MemberRollout, StackRollout};
+pub(crate) use self::success::SuccessRecorder;
 use super::obstacle::Obstacle;
 use super::slot::Slot;
 use super::succession::start_grace;

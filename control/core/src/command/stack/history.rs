@@ -33,7 +33,7 @@ impl Deployment<'_> {
                 return Ok(Vec::new());
             }
             Some(last) => {
-                let was_abandoned = !self.is_proven(&last);
+                let was_abandoned = !last.has_succeeded && !self.is_proven(&last);
                 parent = if was_abandoned { last.parent } else { Some(last.number) };
                 self.plan.revision = last.number;
                 self.write(Write::update(Revision { was_abandoned, ..last }.into()))?;
@@ -67,7 +67,8 @@ impl Deployment<'_> {
         Ok(forgotten)
     }
 
-    /// Returns whether each service that `revision` has changed has had a healthy task, and has not failed.
+    /// Returns whether each service that `revision` has changed has had a healthy task, and has not failed. This
+    /// decides about a revision whose rollout has never been complete.
     fn is_proven(&self, revision: &Revision) -> bool {
         let status = Observer::new(revision.since).stack_rollout(self.before, revision, self.now);
         status.members.iter().all(|it| {

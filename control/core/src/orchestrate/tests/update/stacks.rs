@@ -177,6 +177,25 @@ fn rollback_skips_revisions_whose_failure_is_in_no_update_status() {
 }
 
 #[test]
+fn rollback_restores_revision_that_worked_before_an_outage() {
+    // An added service has no update, so no change marks the end of its monitoring period.
+    for members in [vec![member("app", NEXT)], vec![member("app", GOOD), member("new", NEXT)]] {
+        let (mut cluster, _) = updating(1, 1, UpdateConfig::default());
+        deploy(&mut cluster, &[member("app", GOOD)]);
+        deploy(&mut cluster, &members);
+        let breaks = Some((TaskState::Starting, TaskState::Failed));
+        cluster.set_image_behaviour(NEXT, Behaviour { breaks, ..Behaviour::default() });
+        let service = named(&cluster, members.last().unwrap().spec.name.as_str()).id;
+        let task = cluster.live(service).remove(0);
+        end(&mut cluster, &task, TaskState::Failed);
+        cluster.run_for(secs(30));
+        cluster.new_leader();
+        deploy(&mut cluster, &[member("app", "app:3")]);
+        assert_eq!(roll_back(&mut cluster).unwrap().restores, Some(2));
+    }
+}
+
+#[test]
 fn paused_update_is_hidden_neither_by_scaling_nor_by_a_pending_service() {
     let (mut cluster, _) = updating(1, 1, UpdateConfig::default());
     let mut pending = member("pending", GOOD);
