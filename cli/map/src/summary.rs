@@ -18,7 +18,8 @@ pub enum Health {
     /// The health is unknown, for example because no success rate was measured for an edge's traffic.
     Unknown,
     Good,
-    /// For an edge, at least 0.5% of the requests or connection attempts fail.
+    /// For an edge, at least 0.5% of the requests or connection attempts fail, or some were held. The eBPF programs keep
+    /// no state for a held connection, so they cannot count a client that gives up.
     Degraded,
     /// For an edge, at least 5% of the requests or connection attempts fail. An edge without a success rate also counts
     /// as failing if any of its traffic was refused.
@@ -38,6 +39,7 @@ impl Health {
             Some(rate) if rate <= 0.95 => Self::Failing,
             Some(rate) if rate <= 0.995 => Self::Degraded,
             None if traffic.refused != 0 => Self::Failing,
+            _ if traffic.held != 0 => Self::Degraded,
             Some(_) if traffic.requests.as_ref().is_some_and(|it| doubts(it) == [0; 2]) => Self::Good,
             _ => Self::Unknown,
         }
@@ -163,10 +165,11 @@ impl Summary {
             None if is_lookup(edge) => "DNS/s",
             None => "conn/s",
         };
+        let bound = if traffic.held == 0 { "" } else { "≤" };
         Self {
             port: port_name(edge),
             rate: format!("{} {unit}", number(rate(traffic))),
-            success: or_unmeasured(traffic.success_rate.map(percent)),
+            success: or_unmeasured(traffic.success_rate.map(|rate| format!("{bound}{}", percent(rate)))),
             p50: or_unmeasured(requests.and_then(|it| it.p50).map(duration)),
             p99: or_unmeasured(requests.and_then(|it| it.p99).map(duration)),
             throughput: format!("{}B/s", number(per_second(bytes, traffic))),
@@ -184,6 +187,7 @@ impl Summary {
             Health::Denied => ["denied".to_owned(), port],
             _ if is_lookup(edge) => ["no such name".to_owned(), port],
             _ if has_latency => [rate, format!("{success} · {p50}")],
+            Health::Degraded if traffic.success_rate.is_none() => ["held".to_owned(), port],
             Health::Failing | Health::Degraded => [rate, format!("{success} ok")],
             _ if edge.port == 0 => [rate, "other".to_owned()],
             _ if traffic.open != 0 => [format!("{} open", traffic.open), port],
@@ -307,6 +311,15 @@ mod tests {
         assert_eq!(slowest_service(&edges), Some((&edges[1].target, 80_000_000, None)));
         let edges = [http_edge("(outside)", "web", 84), edge("web", "db", 5432)];
         assert_eq!(slowest_service(&edges).unwrap().2, Some(&edges[1].target));
+    }
+
+    #[test]
+    fn edge_with_held_attempts_is_degraded() {
+        let mut edge = http_edge("web", "app", 5);
+        (edge.traffic.held, edge.traffic.success_rate) = (3, Some(1.0));
+        assert_eq!((Health::of(&edge.traffic), &*Summary::of(&edge).success), (Health::Degraded, "≤100%"));
+        (edge.traffic.requests, edge.traffic.success_rate) = (None, None);
+        assert_eq!((Health::of(&edge.traffic), &*Summary::label(&edge)[0]), (Health::Degraded, "held"));
     }
 
     #[test]

@@ -80,8 +80,13 @@ pub fn page(name: &str, query: &Query, host: &str) -> Option<Markup> {
 }
 
 /// The legend's text for each of [`Health::ALL`].
-const MEANINGS: [&str; 5] =
-    ["Healthy", "Outcome not measured", "0.5% or more fail", "5% or more fail", "Denied by policy"];
+const MEANINGS: [&str; 5] = [
+    "Healthy",
+    "Outcome not measured",
+    "0.5% or more fail, or some are held",
+    "5% or more fail",
+    "Denied by policy",
+];
 
 fn shell(name: &str, title: &str, host: &str, content: &Markup) -> Markup {
     html! {
