@@ -159,6 +159,7 @@ fn route_keeps_its_port_unless_task_stays_or_listens_or_ports_merge() {
         let update = |cluster: &mut VirtualCluster, routes: &str, image: &str| {
             let change = |spec: &mut ServiceSpec| {
                 image.clone_into(&mut spec.task.container.image);
+                spec.endpoint.ports.clear();
                 spec.labels.insert(crate::label::HTTP.to_owned(), routes.to_owned());
             };
             cluster.update_service(service, change).unwrap();
