@@ -125,7 +125,7 @@ impl Shop {
     pub fn on_workers(lab: Lab, managers: u8) -> Self {
         let set = |lab: &Lab, availability| {
             (1..=managers).for_each(|node| {
-                drop(lab.must(&format!("node update --availability {availability} n{node}")))
+                drop(lab.must(&format!("node update --availability {availability} n{node}")));
             });
         };
         set(&lab, "pause");

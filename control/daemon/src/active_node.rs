@@ -139,12 +139,8 @@ impl ActiveNode {
             api: api.clone(),
             raft: mesh_raft::raft_node::RaftParameters::default(),
         };
-        // Read the unlock key before starting the manager, which replaces the key if this node has missed a rotation.
-        let backup_key = keys.unlock_key();
-        let lifecycle = ManagerLifecycle::open(context, manager).await?;
         let backups = LocalBackups { policy: config.backups.clone(), node: membership.node };
-        let (report_failure, backup_failure) = watch::channel(None);
-        essential::spawn("scheduled backups", backups.run(lifecycle.phase(), backup_key, report_failure));
+        let (lifecycle, backup_failure) = start_manager(context, manager, backups).await?;
         let ((agent, inbox), (to_manager, manager_channel)) = (channel(), watch::channel(None));
         let (to_images, image_channel) = watch::channel(None);
         let (keeper, image_shortfalls) = ImageKeeper::new(config, state, &membership, image_channel);
@@ -370,6 +366,20 @@ pub async fn clear(config: &Config, dataplane: Option<Arc<Dataplane>>) {
             tracing::error!(%error, "cannot open the dataplane, so it was not removed from this node");
         }
     }
+}
+
+/// Starts the manager component and its scheduled backups. The receiver has the error of the last backup.
+async fn start_manager(
+    context: NodeContext,
+    manager: ManagerStart,
+    backups: LocalBackups,
+) -> Result<(ManagerLifecycle, watch::Receiver<Option<String>>), DaemonError> {
+    // Read the unlock key before starting the manager, which replaces the key if this node has missed a rotation.
+    let backup_key = context.keys.unlock_key();
+    let lifecycle = ManagerLifecycle::open(context, manager).await?;
+    let (report_failure, backup_failure) = watch::channel(None);
+    essential::spawn("scheduled backups", backups.run(lifecycle.phase(), backup_key, report_failure));
+    Ok((lifecycle, backup_failure))
 }
 
 /// Waits for in-flight requests to drop their references to the dataplane, then returns it. Returns `None` after

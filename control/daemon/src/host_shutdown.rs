@@ -121,7 +121,7 @@ async fn within_grace_period<T>(tasks: &[ExistingTask], work: impl Future<Output
     let longest = tasks.iter().map(|task| task.launch.stop_grace_period).max().unwrap_or_default();
     let limit = longest.saturating_add(MARGIN);
     let extension = u32::try_from(limit.saturating_add(MARGIN).as_micros()).unwrap_or(u32::MAX);
-    systemd::notify(NotifyState::ExtendTimeoutUsec(extension));
+    systemd::notify(&NotifyState::ExtendTimeoutUsec(extension));
     let result = timeout(limit, work).await;
     result.inspect_err(|_| tracing::error!(?limit, "timed out waiting for tasks to stop")).ok()
 }

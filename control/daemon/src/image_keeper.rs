@@ -143,11 +143,12 @@ impl ImageKeeper {
         membership: &Membership,
         manager: watch::Receiver<Option<Channel>>,
     ) -> (Self, watch::Receiver<Vec<Shortfall>>) {
-        let (images, fetched) =
-            (membership.runtime.config(config).images(), FetchedImages::new(&state.cluster()));
-        let fetcher = Arc::new(ImageFetcher::new(Arc::clone(&images), fetched.clone(), manager.clone()));
+        let images = membership.runtime.config(config).images();
+        let record = FetchedImages::new(&state.cluster());
+        let fetcher = Arc::new(ImageFetcher::new(Arc::clone(&images), record.clone(), manager.clone()));
         let (shortfalls, receiver) = watch::channel(Vec::new());
-        (Self { images, fetcher, fetched, manager, interval: config.image_gc.interval, shortfalls }, receiver)
+        let interval = config.image_gc.interval;
+        (Self { images, fetcher, fetched: record, manager, interval, shortfalls }, receiver)
     }
 
     /// Keeps images whenever `phase` has an active manager. Returns when the sender of `phase` is dropped.

@@ -172,9 +172,9 @@ fn wait_for_entropy() -> io::Result<()> {
             "waiting for entropy: the kernel's random number generator is not initialised; if this host is a virtual \
              machine, add a virtio-rng device"
         );
-        notify(NotifyState::Status("waiting for entropy"));
+        notify(&NotifyState::Status("waiting for entropy"));
         random.read_exact(&mut [0])?;
-        notify(NotifyState::Status(""));
+        notify(&NotifyState::Status(""));
         tracing::info!("the kernel's random number generator is initialised");
     }
     Ok(())
@@ -246,10 +246,10 @@ async fn serve(config: Config) -> Result<Stop, StartError> {
         essential::spawn_until("metrics server", stopped, metrics::serve(backend, addr, stop.clone()));
     }
     tracing::info!(socket = %socket.display(), "meshd is ready");
-    notify(NotifyState::Ready);
+    notify(&NotifyState::Ready);
     watchdog::start(&daemon)?;
     let extent = signals.next().await;
-    notify(NotifyState::Stopping);
+    notify(&NotifyState::Stopping);
     if extent == Stop::Host {
         tracing::info!("the host is shutting down; stopping all tasks");
         // Keep serving the API, because tasks may use it until they have stopped.

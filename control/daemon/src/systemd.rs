@@ -44,7 +44,7 @@ pub(crate) fn watchdog_timeout() -> Option<Duration> {
 }
 
 /// Notifies systemd of a state change (`sd_notify(3)`).
-pub(crate) fn notify(state: NotifyState<'_>) {
+pub(crate) fn notify(state: &NotifyState<'_>) {
     let Some(socket) = SOCKET.get() else { return };
     let name = socket.as_bytes().strip_prefix(b"@");
     let address = name.map_or_else(|| SocketAddr::from_pathname(socket), SocketAddr::from_abstract_name);

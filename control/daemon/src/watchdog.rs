@@ -35,7 +35,7 @@ pub fn start(daemon: &Daemon) -> io::Result<()> {
                 priority::run_on(priority::leader(), async {}).await;
                 drop(pending);
             });
-            let feed = || systemd::notify(NotifyState::Watchdog);
+            let feed = || systemd::notify(&NotifyState::Watchdog);
             feed_when_finished(&finished, interval, is_blocked_in_kernel, feed);
             thread::sleep(interval);
         }

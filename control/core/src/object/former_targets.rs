@@ -72,8 +72,8 @@ fn targets(service: &Service) -> BTreeMap<(Entrance, Protocol), u16> {
     let routing = service.spec.routing();
     let fallback = routing.fallback.unwrap_or_default();
     let routes = routing.routes.iter().map(|it| (Entrance::Route(it.to_string()), it.port));
-    let routed = routes
+    let gateway = routes
         .chain(fallback.http.map(|port| (Entrance::HttpFallback, port)))
         .chain(fallback.https.map(|port| (Entrance::HttpsFallback, port)));
-    published.chain(routed.map(|(entrance, port)| ((entrance, Protocol::Tcp), port))).collect()
+    published.chain(gateway.map(|(entrance, port)| ((entrance, Protocol::Tcp), port))).collect()
 }

@@ -30,14 +30,13 @@ impl Scheduler {
             group.names.iter().filter(|other| *other != name).filter_map(|it| store.cluster_volume(it));
         let (new, existing): (Vec<_>, Vec<_>) =
             others.filter(|it| it.stamp.is_some()).partition(|it| it.pending == Some(StampAction::Create));
-        let mut nodes = match existing.first() {
-            Some(other) => Vec::from_iter(location(&other.name)),
-            None => {
-                group.tasks.iter().for_each(|task| self.set_reservation(task.id, None));
-                let nodes = self.rank_for_volumes(draft, group, None);
-                group.tasks.iter().for_each(|task| self.reserve(store, task.id));
-                nodes
-            }
+        let mut nodes = if let Some(other) = existing.first() {
+            Vec::from_iter(location(&other.name))
+        } else {
+            group.tasks.iter().for_each(|task| self.set_reservation(task.id, None));
+            let nodes = self.rank_for_volumes(draft, group, None);
+            group.tasks.iter().for_each(|task| self.reserve(store, task.id));
+            nodes
         };
         if let Some(home) = location(name).filter(|home| nodes.contains(home)) {
             return Some(home);
@@ -98,11 +97,12 @@ impl Scheduler {
     pub(super) fn update_reservations(&mut self, store: &Store, change: &Change) {
         match change {
             Change::Task(Delta { old, new }) => {
-                let task = new.as_ref().or(old.as_ref()).filter(|task| !task.volumes.is_empty());
-                task.into_iter().for_each(|task| self.reserve(store, task.id));
+                if let Some(task) = new.as_ref().or(old.as_ref()).filter(|task| !task.volumes.is_empty()) {
+                    self.reserve(store, task.id);
+                }
             }
             Change::Volume(Delta { old, new }) => {
-                self.reserve_for_volumes(store, old.iter().chain(new).map(|it| &it.name))
+                self.reserve_for_volumes(store, old.iter().chain(new).map(|it| &it.name));
             }
             Change::VolumeSet(Delta { old, new }) => {
                 self.reserve_for_volumes(store, old.iter().chain(new).flat_map(|it| &it.names));
@@ -171,10 +171,17 @@ impl Store {
         });
         let mut notes = Vec::new();
         for task in moving {
-            let blocker = self.volumes_of(task).and_then(|set| self.move_blocker(set));
-            let target = scheduler.rank_nodes(task, task.meta.updated_at).first().copied();
-            let reason = match (blocker, target) {
+            let set = self.volumes_of(task);
+            let suitable = scheduler.rank_nodes(task, task.meta.updated_at);
+            let target = suitable
+                .iter()
+                .copied()
+                .find(|node| !set.is_some_and(|set| self.has_name_conflict(set, *node)));
+            let reason = match (set.and_then(|set| self.move_blocker(set)), target) {
                 (Some(blocker), _) => format!("its volume cannot move: {blocker}"),
+                (None, None) if !suitable.is_empty() => {
+                    "every suitable node has a different volume with the same name; remove one of those volumes".to_owned()
+                }
                 (None, None) => format!(
                     "{}; add or activate a node that can run it, or change the placement of service {}",
                     Explanation::of(&scheduler.loads, task),

@@ -61,8 +61,8 @@ impl Store {
         let backend = self.stale_backend(task)?;
         let (node, service) = (self.hostname(backend.node?), &backend.service_name);
         Some(format!(
-            "waiting for meshd on node {node}, because a new task could not reach service {service} there; repair the \
-             node, or run `meshctl node update --label-add {IGNORE_IF_STALE}=on {node}`"
+            "waiting for meshd on node {node}, because a new task could not reach service {service} there; restart \
+             meshd on {node}, or accept that outage with `meshctl node update --label-add {IGNORE_IF_STALE}=on {node}`"
         ))
     }
 }

@@ -147,6 +147,12 @@ impl Store {
                 let error = volume.and_then(|volume| volume.error.as_deref()).unwrap_or_default();
                 format!("cannot be prepared: {error}{}; correct that, or {remedy}", copies())
             }
+            VolumeObstacle::NodeDown(node) if self.node(node).is_some_and(|it| it.status.is_stale()) => {
+                format!(
+                    "is on node {}, whose meshd does not answer; restart meshd there",
+                    self.hostname(node)
+                )
+            }
             VolumeObstacle::NodeDown(node) => {
                 format!("is on node {}, which is down; wait for the node, or {remedy}", self.hostname(node))
             }

@@ -213,7 +213,7 @@ impl Walk {
                 self.cluster.resume(node);
             }
             Step::IsolateManager => {
-                self.nodes.clone()[1..].iter().for_each(|node| self.take(Step::Silence(*node)))
+                self.nodes.clone()[1..].iter().for_each(|node| self.take(Step::Silence(*node)));
             }
             Step::Heal => {
                 for node in self.silent.clone() {

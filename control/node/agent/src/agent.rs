@@ -187,7 +187,7 @@ impl Agent {
             // Ignore a send error, because the caller may have stopped waiting for the reply.
             Event::GetDigest(reply) => drop(reply.send(self.assignment_digest())),
             Event::GetTasks(reply) => {
-                drop(reply.send(self.tasks.values().filter_map(ManagedTask::held).collect()))
+                drop(reply.send(self.tasks.values().filter_map(ManagedTask::held).collect()));
             }
             Event::GetRetention(reply) => {
                 let limit = self.set.settings.task_history_limit;

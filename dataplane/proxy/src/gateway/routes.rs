@@ -92,12 +92,12 @@ impl Service {
         }
         if let Some((old, host, path)) = routed {
             let wildcard = host.wildcard();
-            let routes = latest
+            let candidates = latest
                 .routing
                 .routes
                 .iter()
                 .filter(|it| it.host == *host || Some(&it.host) == wildcard.as_ref());
-            let selected = mesh_route::select(routes, path, |route| (self.name.as_str(), route));
+            let selected = mesh_route::select(candidates, path, |route| (self.name.as_str(), route));
             let new =
                 selected.ok().flatten().filter(|it| it.disabled.is_none()).ok_or(Error::RouteChanged)?;
             if !new.admits(client) {

@@ -75,7 +75,12 @@ async fn waiting_request_obeys_rules_added_during_hold() {
     }
     type Change = fn(&mut Service);
     let cases: [(Change, _); 5] = [
-        (|web| web.clients = Some(RuleList { label: Label::Clients, rules: [].into(), audit: false }), 403),
+        (
+            |web| {
+                web.clients = Some(RuleList { label: Label::Clients, rules: Vec::new().into(), audit: false })
+            },
+            403,
+        ),
         (|web| web.routing.routes[0].options.clients = Some(Vec::new()), 403),
         (|web| web.routing.routes[0].options = protected(), 503),
         (add_inner_route, 503),

@@ -336,7 +336,7 @@ fn failed_replacement_of_silent_task_is_reported() {
     }
 }
 
-fn singleton() -> ServiceSpec {
+fn singleton_spec() -> ServiceSpec {
     let mut spec = service_spec("singleton", 1);
     spec.labels.insert(AT_MOST_ONCE.to_owned(), "on".to_owned());
     spec
@@ -357,7 +357,7 @@ fn most_running(cluster: &mut VirtualCluster) -> usize {
 fn restored_singleton_waits_for_task_that_cannot_be_adopted() {
     let mut cluster = VirtualCluster::new(3, 7);
     slow_starts(&mut cluster);
-    let service = cluster.create_service(singleton()).unwrap();
+    let service = cluster.create_service(singleton_spec()).unwrap();
     converge(&mut cluster, service, 1);
     let backup = cluster.store.clone();
     cluster.update_service(service, |spec| spec.task.force_update += 1).unwrap();
@@ -374,13 +374,13 @@ fn restored_singleton_waits_for_task_that_cannot_be_adopted() {
 fn recreated_singleton_waits_for_silent_task_of_removed_service() {
     let mut cluster = VirtualCluster::new(3, 7);
     cluster.update_node(node(1), |it| it.availability = Availability::Drain).unwrap();
-    let removed = cluster.create_service(singleton()).unwrap();
+    let removed = cluster.create_service(singleton_spec()).unwrap();
     converge(&mut cluster, removed, 1);
     let silent = cluster.live(removed)[0].node.unwrap();
     cluster.silence(silent);
     cluster.run_for(secs(20));
     cluster.remove_service(removed).unwrap();
-    let service = cluster.create_service(singleton()).unwrap();
+    let service = cluster.create_service(singleton_spec()).unwrap();
     assert_eq!((most_running(&mut cluster), cluster.running(service)), (1, 0));
     cluster.resume(silent);
     assert_eq!((most_running(&mut cluster), cluster.running(service)), (1, 1));

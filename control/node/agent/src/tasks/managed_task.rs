@@ -344,7 +344,9 @@ impl ManagedTask {
                 service.map(|it| it.former_targets.tcp_ports(self.task.spec_version)).unwrap_or_default();
             let ports = self.last_routing.as_ref().or(routing).into_iter().flat_map(|it| it.ports());
             let ports = ports.map(|port| former.get(&port).copied().unwrap_or(port));
-            (endpoint.clone(), Policy::of_routes(self.task.service.bits(), ports))
+            // Endpoints with the same policy ID share their rules, but each version can have its own ports.
+            let owner = self.task.service.bits() ^ u128::from(self.task.spec_version);
+            (endpoint.clone(), Policy::of_routes(owner, ports))
         });
         Some(LocalTask {
             netns: self.run.prepared.as_ref()?.netns.clone(),

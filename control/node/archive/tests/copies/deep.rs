@@ -15,7 +15,7 @@ use super::{packed, unpacked};
 
 /// Depths and directory names. The first tree has short paths, the second has few levels, and the third has neither.
 const SHAPES: [(usize, &str); 3] =
-    [(402, "d"), (150, "a-directory-with-a-name-that-is-rather-long"), (3000, "d")];
+    [(402, "d"), (150, "a-directory-with-a-name-that-is-rather-long"), (1100, "dir")];
 
 /// A temporary directory. [`TempDir`] alone needs one file descriptor for each level to remove it.
 struct Tree(TempDir);

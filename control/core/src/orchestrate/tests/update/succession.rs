@@ -165,6 +165,7 @@ fn route_keeps_its_port_unless_task_stays_or_listens_or_ports_merge() {
             cluster.update_service(service, change).unwrap();
         };
         update(&mut cluster, "a.test:90,b.test:91", GOOD);
+        cluster.run_for(secs(1));
         let old = cluster.live(service)[0].id;
         report_ports(&mut cluster, old, listening);
         update(&mut cluster, routes, image);
