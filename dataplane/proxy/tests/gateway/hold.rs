@@ -77,7 +77,8 @@ async fn waiting_request_obeys_rules_added_during_hold() {
     let cases: [(Change, _); 5] = [
         (
             |web| {
-                web.clients = Some(RuleList { label: Label::Clients, rules: Vec::new().into(), audit: false })
+                web.clients =
+                    Some(RuleList { label: Label::Clients, rules: Vec::new().into(), audit: false });
             },
             403,
         ),

@@ -65,7 +65,9 @@ fn replacement_survives_return_of_rebooted_node() {
 fn leader_that_loses_most_workers_waits_longer() {
     let (mut cluster, web) = running(3, 3);
     let before = ids(&cluster.live(web));
-    [2, 3].into_iter().for_each(|number| cluster.silence(node(number)));
+    for number in [2, 3] {
+        cluster.silence(node(number));
+    }
     cluster.run_for(secs(60));
     assert_eq!(cluster.node(node(2)).status.silence, Silence::Widespread);
     cluster.new_leader();
@@ -84,7 +86,9 @@ fn leader_that_loses_most_workers_waits_longer() {
 #[test]
 fn worker_that_stays_away_after_widespread_silence_loses_its_tasks() {
     let (mut cluster, web) = running(3, 3);
-    [2, 3].into_iter().for_each(|number| cluster.silence(node(number)));
+    for number in [2, 3] {
+        cluster.silence(node(number));
+    }
     cluster.run_for(secs(200));
     cluster.resume(node(2));
     cluster.run_for(secs(15));
@@ -296,7 +300,9 @@ fn workers_that_died_together_block_nothing_and_are_given_up() {
     let (mut cluster, _, api) = application(UpdateOrder::StopFirst);
     let web = cluster.create_service(service_spec("web", 4)).unwrap();
     converge(&mut cluster, web, 4);
-    [3, 4].into_iter().for_each(|number| cluster.silence(node(number)));
+    for number in [3, 4] {
+        cluster.silence(node(number));
+    }
     cluster.run_for(secs(20));
     cluster.update_service(api, |spec| spec.task.force_update += 1).unwrap();
     cluster.run_for(secs(200));
