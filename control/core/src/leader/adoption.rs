@@ -95,6 +95,9 @@ impl Adoption {
 
     /// Replaces the tasks from the backup with the reported ones. Releases the nodes once all of that is committed.
     pub(super) fn plan(&self, draft: &mut Draft<'_>) {
+        if forget_unplaced_tasks(draft, self.reports.values().flatten()) {
+            return;
+        }
         let mut has_changed = false;
         for (node, held) in &self.reports {
             has_changed |= end_missing_tasks(draft, *node, held);
@@ -125,6 +128,20 @@ impl Adoption {
 
 fn awaits_adoption(store: &Store, node: NodeId) -> bool {
     store.node(node).is_some_and(|node| node.status.awaits_adoption)
+}
+
+/// Deletes the `held` tasks that had no node yet when the backup was taken, so that they are adopted like newer tasks and
+/// not placed a second time. Returns whether there were any.
+fn forget_unplaced_tasks<'h>(draft: &mut Draft<'_>, held: impl Iterator<Item = &'h HeldTask>) -> bool {
+    let mut has_changed = false;
+    for held in held {
+        let stored = draft.store().task(held.id).filter(|it| it.status.state < TaskState::Assigned);
+        if let Some(task) = stored.filter(|_| !draft.is_full()).cloned() {
+            draft.delete_task(&task);
+            has_changed = true;
+        }
+    }
+    has_changed
 }
 
 /// Ends the tasks that the backup has on `node`, but that are not among those `held` there. Returns whether there were any.

@@ -391,3 +391,28 @@ fn recreated_singleton_waits_for_silent_task_of_removed_service() {
     cluster.resume(silent);
     assert_eq!((most_running(&mut cluster), cluster.running(service)), (1, 1));
 }
+
+#[test]
+fn restore_adopts_tasks_that_were_pending_in_backup() {
+    let mut cluster = VirtualCluster::new(3, 7);
+    let set_all = |cluster: &mut VirtualCluster, numbers: &[u128], availability| {
+        for number in numbers {
+            cluster.update_node(node(*number), |it| it.availability = availability).unwrap();
+        }
+    };
+    set_all(&mut cluster, &[1, 2, 3], Availability::Pause);
+    let mut spec = service_spec("web", 3);
+    let network = cluster.create_network(network_spec("net")).unwrap();
+    spec.task.networks.push(NetworkAttachment { network, aliases: Vec::new() });
+    let web = cluster.create_service(spec).unwrap();
+    cluster.run_for(secs(1));
+    let backup = cluster.store.clone();
+    set_all(&mut cluster, &[2], Availability::Active);
+    converge(&mut cluster, web, 3);
+    let before = ids(&cluster.live(web));
+    cluster.restore(&backup);
+    cluster.run_for(secs(30));
+    assert_eq!(ids(&cluster.live(web)), before);
+    assert!(cluster.live(web).iter().all(|task| task.node == Some(node(2)) && task.accepts_connections()));
+    cluster.check_assignments();
+}
