@@ -312,7 +312,8 @@ impl<'a> Term<'a> {
             self.send_to_agent(session, manager_message::Kind::Acknowledged(StatusesAcknowledged { number }));
         }
         for (session, end) in close {
-            self.send_to_agent(session, manager_message::Kind::Close(Close { reason: end.to_string() }));
+            let close = Close { reason: end.to_string(), same_manager: end == SessionEnd::Adopted };
+            self.send_to_agent(session, manager_message::Kind::Close(close));
             if let (Some((node, _)), SessionEnd::Description(Refusal::OverLimit { .. })) =
                 (self.sessions.remove(&session), end)
             {

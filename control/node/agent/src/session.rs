@@ -134,7 +134,7 @@ enum SessionError {
     #[error("the manager did not respond within {} s", .after.as_secs_f32())]
     Silent { after: Duration },
     #[error("the manager ended the session: {reason}")]
-    Closed { reason: String },
+    Closed { reason: String, same_manager: bool },
     #[error(transparent)]
     Gap(#[from] GapError),
     #[error("the agent has stopped")]
@@ -193,7 +193,10 @@ pub async fn keep(
                 keeper.settings.channel.send_replace(None);
                 keeper.settings.image_channel.send_replace(None);
                 let Err(error) = result else { return };
-                selector.session_ended(manager, stable);
+                match error {
+                    SessionError::Closed { same_manager: true, .. } => selector.prefer(manager),
+                    _ => selector.session_ended(manager, stable),
+                }
                 let lost = SessionState::Lost { error: error.to_string() };
                 if *keeper.state.borrow() == lost {
                     tracing::debug!(parent: &span, %error, "manager session failed");

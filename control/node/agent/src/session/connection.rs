@@ -250,7 +250,9 @@ impl<'a> Connection<'a> {
             Some(manager_message::Kind::Assignments(encoded)) => {
                 self.handle_assignments(envelope::open("an assignment update", Some(&encoded))?)
             }
-            Some(manager_message::Kind::Close(close)) => Err(SessionError::Closed { reason: close.reason }),
+            Some(manager_message::Kind::Close(close)) => {
+                Err(SessionError::Closed { reason: close.reason, same_manager: close.same_manager })
+            }
             Some(manager_message::Kind::Acknowledged(taken)) => {
                 self.keeper.settings.outbox.acknowledge(taken.number);
                 Ok(())
@@ -381,7 +383,7 @@ fn digest_to_proto(held: AssignmentDigest) -> proto::AssignmentDigest {
 }
 
 fn stream_closed() -> SessionError {
-    SessionError::Closed { reason: "the gRPC stream was closed".to_owned() }
+    SessionError::Closed { reason: "the gRPC stream was closed".to_owned(), same_manager: false }
 }
 
 /// Sends a message to the manager. Fails if the stream has closed or stays blocked for `HEARTBEAT_TIMEOUT`.

@@ -80,11 +80,16 @@ impl ManagerSelector {
     /// rounds of connection attempts.
     pub fn session_ended(&mut self, manager: SocketAddr, stable: bool) {
         if stable {
-            self.preferred = Some(manager);
-            self.backoff.reset();
-            self.tried.clear();
+            self.prefer(manager);
         }
         self.tried.insert(manager);
+    }
+
+    /// Starts a new round with `manager`. Trying lost managers first could take longer than the leader waits for a node.
+    pub fn prefer(&mut self, manager: SocketAddr) {
+        self.preferred = Some(manager);
+        self.backoff.reset();
+        self.tried.clear();
     }
 
     fn rank(&self, manager: &SocketAddr) -> (bool, bool, u64) {
