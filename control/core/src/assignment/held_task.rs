@@ -33,7 +33,7 @@ pub struct HeldTask {
     pub stamps: BTreeMap<String, Stamp>,
     #[n(9)]
     pub inherited: Option<AnonymousVolumes>,
-    /// Whether the node has been told to stop the task.
+    /// Whether the node's assignments no longer let the task run.
     #[n(10)]
     pub is_stopping: bool,
 }

@@ -198,7 +198,7 @@ fn at_most_once<'s>(store: &'s Store, held: &HeldTask) -> Option<&'s Arc<Service
 }
 
 /// Returns a retired task that stands for `held`, which cannot be adopted, so that its replica waits for it to stop. It
-/// has only the image of the service's spec, because the node may have invented it.
+/// has only the image of the service's spec, because the node's report may be spoofed.
 fn twin(store: &Store, node: NodeId, held: &HeldTask) -> Option<Task> {
     let service = at_most_once(store, held)?;
     let ServiceMode::Replicated { replicas } = service.spec.mode else { return None };

@@ -188,7 +188,7 @@ pub enum Silence {
     /// The node's dataplane responds to the probes of other nodes.
     #[n(1)]
     DaemonOnly,
-    /// Most workers fell silent together, so the fault may be the leader's own.
+    /// A majority of the workers fell silent together, so the fault may be the leader's own.
     #[n(2)]
     Widespread,
 }

@@ -1,6 +1,6 @@
 //! A random scenario in which only the managers, the daemons and their links fail. No task ever fails by itself.
 //!
-//! The invariant is checked on the nodes and not in the store: no node is told to stop a ready task while that leaves its
+//! The invariant is checked on the nodes and not in the store: no assignment stops a ready task while that leaves its
 //! service with fewer ready tasks than it wants. A replica with `mesh.at-most-once` also never runs twice.
 
 use std::cell::RefCell;

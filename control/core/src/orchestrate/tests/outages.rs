@@ -182,7 +182,7 @@ fn update_state(cluster: &VirtualCluster, service: ServiceId) -> UpdateState {
 
 #[test]
 fn update_waits_for_stale_node_with_only_backend() {
-    let ways_out: [fn(&mut VirtualCluster); 3] = [
+    let remedies: [fn(&mut VirtualCluster); 3] = [
         |cluster| cluster.resume(node(3)),
         |cluster| cluster.report_reachable(node(1), &[]),
         |cluster| {
@@ -191,8 +191,7 @@ fn update_waits_for_stale_node_with_only_backend() {
             cluster.update_node(node(3), ignore).unwrap();
         },
     ];
-    for (order, way_out) in
-        [UpdateOrder::StopFirst, UpdateOrder::StartFirst].into_iter().cycle().zip(ways_out)
+    for (order, remedy) in [UpdateOrder::StopFirst, UpdateOrder::StartFirst].into_iter().cycle().zip(remedies)
     {
         let (mut cluster, _, api) = application(order);
         let old = task_on(&cluster, api, 2);
@@ -212,7 +211,7 @@ fn update_waits_for_stale_node_with_only_backend() {
             reason.contains(&cluster.store.hostname(node(3))) && reason.contains("service db"),
             "{reason}"
         );
-        way_out(&mut cluster);
+        remedy(&mut cluster);
         cluster.run_for(secs(30));
         assert_eq!((is_live(&cluster, &old), update_state(&cluster, api)), (false, UpdateState::Completed));
     }
