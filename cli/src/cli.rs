@@ -9,8 +9,8 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use crate::client::{Client, ContentKind};
 use crate::commands::{
     capture, certificate, completion, container, context, debug, dns, doctor, events, exec, flow, image,
-    info, inspect, lab, login, logs, map, network, node, policy, port_forward, route, secret_config, service,
-    stack, swarm, system, user, version, vip, volume,
+    info, inspect, lab, login, logs, map, network, node, notify, policy, port_forward, route, secret_config,
+    service, stack, status, swarm, system, user, version, vip, volume,
 };
 use crate::context::{ContextStore, DEFAULT_CONTEXT};
 use crate::endpoint::{Endpoint, tls_files_in};
@@ -133,7 +133,12 @@ enum Command {
     Route(route::Verb),
     /// Find out whether a connection would succeed, and if not, why
     Explain(policy::ExplainArgs),
-    /// Diagnose problems with ports, MTU, checksums and clocks between nodes
+    /// Show the cluster, its stacks and its problems
+    Status(status::StatusArgs),
+    /// Send a message to a webhook when a problem lasts
+    #[command(subcommand)]
+    Notify(notify::Verb),
+    /// Test the cluster, and show what the loss of each node would break
     Doctor(doctor::DoctorArgs),
     /// Capture the packets of a task on any node
     Capture(capture::CaptureArgs),
@@ -273,6 +278,8 @@ async fn request(command: Command, target: &Target, output: &mut Output) -> Resu
         Command::Map(args) => map::map(&args, &client, output).await,
         Command::Dashboard(args) => map::dashboard(&args, &client, output).await,
         Command::Explain(args) => policy::explain(&args, &client, output).await,
+        Command::Status(args) => status::run(&args, &client, output).await,
+        Command::Notify(verb) => notify::run(verb, &client, output).await,
         Command::Doctor(args) => doctor::run(&args, &client, output).await,
         Command::Flow(verb) => flow::run(verb, &client, output).await,
         Command::Capture(args) => capture::run(&args, &client, output).await,

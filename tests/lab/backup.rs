@@ -201,6 +201,6 @@ fn restoring_single_manager_with_volumes_requires_replace_node() {
     lab.shell(lab.disk(1), "rm -rf backups; touch backups").ok();
     run(&lab, 1, &format!("swarm restore --replace-node n1 {file}"), PASSPHRASE).ok();
     lab.wait("the task to run again", || (lab.running("db").len() == 1).then_some(()));
-    let is_reported = || lab.ctl(&["doctor"]).stderr.contains("scheduled backup failed");
+    let is_reported = || lab.ctl(&["doctor"]).stdout.contains("scheduled backup failed");
     lab.wait("doctor to report the unusable backup directory", || is_reported().then_some(()));
 }

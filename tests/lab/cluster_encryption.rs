@@ -105,7 +105,7 @@ impl Pair {
         let format = r#"{{.Path}} {{.MTU}} {{.Encrypted}} {{ne .RoundTrip "-"}}"#;
         let line = format!("direct 1500 {encrypted} true\n");
         self.lab.wait(&format!("the path to be shown as {line:?}"), || {
-            let doctor = self.lab.ctl(&["doctor", "--format", format]);
+            let doctor = self.lab.ctl(&["doctor", "--paths", "--format", format]);
             let listed = self.lab.ctl(&["node", "ls", "--filter", "role=worker", "--format", format]).ok();
             (doctor.code == 0 && doctor.stdout == line.repeat(2) && listed == line).then_some(())
         });

@@ -55,7 +55,7 @@ fn lab_with_tls() -> Lab {
 }
 
 /// A browser that shows the dashboard of a user with the viewer role.
-struct Viewer<'a> {
+pub struct Viewer<'a> {
     lab: &'a Lab,
     browser: Browser<'a>,
     url: String,
@@ -64,7 +64,7 @@ struct Viewer<'a> {
 }
 
 impl<'a> Viewer<'a> {
-    fn start(lab: &'a Lab) -> Self {
+    pub fn start(lab: &'a Lab) -> Self {
         let dir = tempfile::tempdir().unwrap();
         add_user(lab, dir.path(), ("bob", "viewer"), 1, "meshctl");
         let mut command = Command::new(bin().join("meshctl"));
@@ -96,7 +96,7 @@ impl<'a> Viewer<'a> {
     /// Opens `page` at phone width and at desktop width. Each time, waits for `texts`, saves a screenshot as
     /// `<name>-<width>.png`, and asserts that `FIND_DEFECTS` finds nothing and that the browser console is empty.
     #[track_caller]
-    fn check(&self, name: &str, page: &str, texts: &[&str]) {
+    pub fn check(&self, name: &str, page: &str, texts: &[&str]) {
         let dir = build_dir().ancestors().nth(2).unwrap().join("screenshots");
         std::fs::create_dir_all(&dir).unwrap();
         for (size, scheme) in [((390, 844), "dark"), ((1280, 800), "light")] {
@@ -107,6 +107,19 @@ impl<'a> Viewer<'a> {
             assert_eq!(self.browser.run(FIND_DEFECTS), json!([]), "{name} at {size:?}");
             assert_eq!(self.browser.console(), json!([]), "{name} at {size:?}");
         }
+    }
+
+    /// Sets one of the page's filters, as a user would.
+    fn filter(&self, name: &str, value: &str) {
+        let field = format!("const field = document.querySelector('.filter[name={name}]')");
+        self.browser
+            .run(&format!("{field}; field.value = '{value}'; field.dispatchEvent(new Event('input'))"));
+    }
+
+    /// Returns the subject of the first problem on the page.
+    pub fn first_problem_name(&self) -> String {
+        let name = self.browser.run("return document.querySelector('.problem :is(a, strong)')?.textContent");
+        name.as_str().unwrap_or_default().to_owned()
     }
 
     /// Returns the `href` of the first link in the dashboard's list of problems.
@@ -151,8 +164,21 @@ fn dashboard_shows_denied_traffic_canary_and_failed_node() {
         // Restart the workers so that they try to reconnect. Otherwise they would wait forever for replies on the
         // connections that the new rule blocks.
         lab.must("service update -q --force --update-parallelism 0 shop_worker");
-        viewer.check("denied", "", &["shop_worker → shop_cache:6379", "blocked by network policy"]);
+        viewer.check("denied", "", &["shop_worker -> shop_cache:6379", "network policy denied"]);
         viewer.check("edge", &viewer.first_problem(), &["mesh.allow", "Fix: meshctl service update"]);
+        viewer.check("flows", "flows", &["established", "shop_db.1"]);
+        viewer.filter("show", "failures");
+        viewer.filter("service", "shop_cache");
+        viewer.wait_for(&["dropped", "mesh.allow"]);
+        viewer.check("vips", "vips", &["shop_app", "*:8080/tcp"]);
+        viewer.filter("text", "no such thing");
+        viewer.wait_for(&["No VIP or published port matches"]);
+        lab.must("service create -q --name site -p site.example.com:80/https mesh/whoami:1");
+        viewer.check(
+            "resources",
+            "resources",
+            &["shop 1", "shop_data", "site.example.com", "internal", "valid"],
+        );
 
         lab.must("service update -d --update-canary 10% --update-canary-auto --env-add NEW=1 shop_app");
         viewer.check("update", "service?name=shop_app", &["1 of 3 tasks", "failed on the new version"]);
@@ -163,9 +189,10 @@ fn dashboard_shows_denied_traffic_canary_and_failed_node() {
         lab.must("service create -q --name api --replicas 2 -p 8081:80 mesh/whoami:1");
         lab.must("service update -d --update-canary 50% --env-add WHOAMI_FAIL_PERCENT=100 api");
         scope.spawn(|| lab.client(|| load(&[on(1, 8081)], 10, &ended)));
-        viewer.check("attention", "", &["job failed", "canary failing"]);
-        viewer.check("canary", "service?name=api", &["canary failing"]);
-        viewer.check("job", "service?name=import", &["failed"]);
+        viewer.check("attention", "", &["the job has failed", "service api"]);
+        viewer.check("canary", "service?name=api", &["failed in the last minute"]);
+        assert_eq!(viewer.browser.run("return document.querySelector('.facts .badge.good')"), json!(null));
+        viewer.check("job", "service?name=import", &["the job has failed"]);
     });
     lab.fault(&["crash", "n3"]);
     lab.wait_node_status(3, "down");

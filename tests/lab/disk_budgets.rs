@@ -54,7 +54,7 @@ fn fill(dir: &Path, bytes: i64, percent: u64) -> io::Result<()> {
 
 fn wait_for_finding(lab: &Lab, finding: &str, is_present: bool) {
     lab.wait_up_to(Duration::from_mins(3), &format!("doctor to report {finding:?}: {is_present}"), || {
-        (lab.ctl(&["doctor"]).stderr.contains(finding) == is_present).then_some(())
+        (lab.ctl(&["doctor"]).stdout.contains(finding) == is_present).then_some(())
     });
 }
 
@@ -187,7 +187,7 @@ fn example_stack_survives_task_that_fills_its_node() {
         }
     });
     shop.assert_stored(&loads);
-    let findings = lab.ctl(&["doctor"]).stderr;
+    let findings = lab.ctl(&["doctor"]).stdout;
     assert!(findings.contains("task bomb.1.") && !findings.contains("shop_"), "{findings}");
     // `doctor` reports an eviction for only five minutes.
     let tasks = lab.must("node ps --no-trunc n1");

@@ -187,7 +187,7 @@ fn example_stack_loses_no_dns_answer_during_flood() {
     });
     shop.assert_stored(&loads);
 
-    let findings = lab.ctl(&["doctor"]).stderr;
+    let findings = lab.ctl(&["doctor"]).stdout;
     for (task, service) in [(&noisy, "noisy"), (&hasty, "hasty")] {
         let finding = format!("task {} of service {service} exceeded its DNS", task.id);
         assert!(findings.contains(&finding), "{findings}");

@@ -59,7 +59,7 @@ fn no_packets_are_lost_when_daemons_are_restarted_or_keys_are_rotated() {
         [datagrams, streams].map(|load| load.join().unwrap())
     });
     println!("{} requests", assert_no_failures(&loads));
-    assert_eq!(lab.must("doctor --format {{.Encryption}}"), "up\nup\n");
+    assert_eq!(lab.must("doctor --paths --format {{.Encryption}}"), "up\nup\n");
     assert_eq!(lab.api(1, "/mesh/v1/counters")["Paths"]["overlay-out"]["Packets"].as_u64().unwrap_or(0), 0);
 }
 

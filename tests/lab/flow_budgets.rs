@@ -165,7 +165,7 @@ impl<'a> Site<'a> {
     }
 
     fn is_named(&self, owner: &str, finding: &str) -> bool {
-        self.lab.ctl(&["doctor"]).stderr.lines().any(|line| line.contains(owner) && line.contains(finding))
+        self.lab.ctl(&["doctor"]).stdout.lines().any(|line| line.contains(owner) && line.contains(finding))
     }
 
     /// Repeats `round` until doctor names its sender. A client and a task await a UDP reply during each round.
@@ -336,7 +336,7 @@ fn owners_at_their_limits_do_not_disturb_shop() {
         site.fill_map_history();
         lab.must("network create -d overlay net");
         with_idle_connections(&|| refuse_task_at_second_address(lab));
-        let findings = lab.ctl(&["doctor"]).stderr;
+        let findings = lab.ctl(&["doctor"]).stdout;
         assert!(!findings.contains("task shop_") && !findings.contains("client 192.0.2.200"), "{findings}");
         with_idle_connections(&|| site.flood_across_restart());
     });

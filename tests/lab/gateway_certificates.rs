@@ -148,11 +148,8 @@ fn late_dns_record_ends_back_off() {
     for command in [&["certificate", "ls"][..], &["doctor"]] {
         let ran = lab.ctl(command);
         println!("{}{}", ran.stdout, ran.stderr);
-        assert!(ran.stderr.contains("create a DNS record"));
+        assert!((ran.stdout + &ran.stderr).contains("create a DNS record"));
     }
-    let metrics =
-        ca.run(&format!("curl -fsS --unix-socket {} http://localhost/metrics", lab.socket(1).display()));
-    assert!(metrics.contains("mesh_certificate_problem{host=\"shop.test\",remedy=\"create a DNS record"));
 
     // The second failure starts a back-off of ten minutes, which survives a restart.
     let second = lab.wait_up_to(MINUTE * 2, "a retry", || {

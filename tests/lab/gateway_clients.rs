@@ -109,7 +109,7 @@ fn frame(kind_and_flags: [u8; 2], id: u32, data: &[u8]) -> Vec<u8> {
 
 fn wait_reported(lab: &Lab) {
     lab.wait("doctor to name the client", || {
-        lab.ctl(&["doctor"]).stderr.contains("192.0.2.200").then_some(())
+        lab.ctl(&["doctor"]).stdout.contains("192.0.2.200").then_some(())
     });
 }
 

@@ -231,13 +231,13 @@ fn managers_keep_images_for_failover_and_rollback() {
         wait_for_image(node, id);
     }
     lab.wait("the doctor to report the full disk", || {
-        let found = run(3, "doctor --local").stderr;
+        let found = run(3, "doctor --local").stdout;
         (found.contains("cannot keep a spare copy of image app:2@") && found.contains("too full"))
             .then_some(())
     });
     on_n3(format!("mount -o remount,size=8g {small}"));
     wait_for_image(3, &old);
-    assert!(!run(3, "doctor --local").stderr.contains("spare copy"));
+    assert!(!run(3, "doctor --local").stdout.contains("spare copy"));
     assert!(!run(2, "image prune --all --force").ok().contains("sha256:"));
 
     lab.must("node promote n4");

@@ -104,6 +104,8 @@ mod stack_build;
 mod stack_traffic;
 mod stacks;
 mod state_files;
+mod status;
+mod status_faults;
 mod team;
 mod traffic;
 mod tunnel_floods;

@@ -88,7 +88,7 @@ struct World<'a> {
 
 impl World<'_> {
     fn findings(&self) -> String {
-        self.lab.ctl(&["doctor", "--local"]).stderr
+        self.lab.ctl(&["doctor", "--local"]).stdout
     }
 
     fn as_user(&self, user: &str, line: &str) -> String {
@@ -223,7 +223,7 @@ fn ping_sweep(world: &World, check: &dyn Fn()) {
         pinging.read_exact(&mut reply).unwrap();
         assert_eq!(reply[20], 0, "the neighbour should get an echo reply");
         thread::sleep(Duration::from_secs(1));
-        let findings = lab.ctl_on(2, &["doctor", "--local"]).stderr;
+        let findings = lab.ctl_on(2, &["doctor", "--local"]).stdout;
         findings.lines().any(|it| it.contains("task sweeper") && it.contains("pings so many")).then_some(())
     });
     check();

@@ -37,7 +37,6 @@ fn metrics_endpoint_has_values_for_traffic_tasks_and_cluster_state() {
     for (series, expected) in [
         ("swarm_manager_leader", 1.0),
         ("swarm_manager_nodes{state=\"ready\"}", 2.0),
-        ("mesh_cluster_degraded_services", 1.0),
         ("mesh_cluster_tasks{state=\"running\"}", 2.0),
     ] {
         assert_eq!(value(&manager, series), Some(expected), "{series} in {manager}");

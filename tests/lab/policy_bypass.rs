@@ -68,7 +68,7 @@ pub fn refuse_task_at_second_address(lab: &Lab) {
         lab.wait("the client to be served", || lab.client(|| whoami(port)).ok());
         lab.wait("the task to be refused", || (!inside(lab, &app, || is_served(whoami(port)))).then_some(()));
     }
-    let is_named = || lab.ctl_on(2, &["doctor", "--local"]).stderr.contains("service wide has `mesh.allow`");
+    let is_named = || lab.ctl_on(2, &["doctor", "--local"]).stdout.contains("service wide has `mesh.allow`");
     lab.wait("doctor to name the service", || is_named().then_some(()));
     lab.must("service rm wide");
     lab.wait("the finding to end", || (!is_named()).then_some(()));

@@ -41,7 +41,7 @@ fn reached(stream: &mut TcpStream) -> BTreeSet<String> {
 }
 
 fn reports_bypass(lab: &Lab) -> bool {
-    lab.ctl(&["doctor"]).stderr.contains("has connections to web that are not balanced by request")
+    lab.ctl(&["doctor"]).stdout.contains("has connections to web that are not balanced by request")
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn kernel_balances_while_proxy_is_dead_and_doctor_reports_it() {
     lab.must("doctor");
     end(first, Signal::SIGSTOP);
     lab.wait("doctor to report the hang", || {
-        lab.ctl(&["doctor"]).stderr.contains("request proxy").then_some(())
+        lab.ctl(&["doctor"]).stdout.contains("request proxy").then_some(())
     });
 
     // Nothing replaces the proxy while meshd is paused.
@@ -142,12 +142,12 @@ fn proxy_that_cannot_start_stalls_no_update() {
         lab.shell("/", &format!("meshctl lab exec n2 -- mkdir /run/mesh/{obstacle}")).ok();
         lab.must("service update -q --protocol 80/http --force web");
         lab.wait_converged();
-        assert!(has("up 0") && spread() == 1 && lab.ctl(&["doctor"]).stderr.contains(obstacle));
+        assert!(has("up 0") && spread() == 1 && lab.ctl(&["doctor"]).stdout.contains(obstacle));
 
         lab.shell("/", &format!("meshctl lab exec n2 -- rmdir /run/mesh/{obstacle}")).ok();
         lab.wait("a proxy to serve", || (has("up 1") && spread() == 2).then_some(()));
         assert!(has(&format!("failures_total {failures}")));
-        assert!(lab.ctl(&["doctor"]).stderr.contains("the request proxy was replaced"));
+        assert!(lab.ctl(&["doctor"]).stdout.contains("the request proxy was replaced"));
         lab.must("service update -q --protocol off web");
         let has_namespace =
             || lab.shell("/", "meshctl lab exec n2 -- ls /run/mesh/netns").ok().contains("mesh-proxy");

@@ -116,7 +116,14 @@ impl Shop {
     ///
     /// `recipes` is empty, or adds a Compose file as [`RECIPES`] does.
     pub fn deployed(lab: Lab, recipes: &str) -> Self {
-        let commands: Vec<_> = documented_commands().iter().map(|it| it.replace(RECIPES, recipes)).collect();
+        Self::with_database_on(lab, 1, recipes)
+    }
+
+    /// Deploys the example stack as [`Self::deployed`] does, but with the database on `node`.
+    pub fn with_database_on(lab: Lab, node: u8, recipes: &str) -> Self {
+        let adapt =
+            |it: &String| it.replace(RECIPES, recipes).replace("data=yes n1", &format!("data=yes n{node}"));
+        let commands: Vec<_> = documented_commands().iter().map(adapt).collect();
         Self::open(lab, &commands[deployment(&commands)])
     }
 
@@ -129,10 +136,7 @@ impl Shop {
             });
         };
         set(&lab, "pause");
-        let database = format!("data=yes n{}", managers + 1);
-        let commands: Vec<_> =
-            documented_commands().iter().map(|it| it.replace("data=yes n1", &database)).collect();
-        let mut shop = Self::open(lab, &commands[deployment(&commands)]);
+        let mut shop = Self::with_database_on(lab, managers + 1, RECIPES);
         set(&shop.lab, "active");
         (shop.entrances, shop.clients) = (vec![managers + 1, managers + 2], 2);
         shop

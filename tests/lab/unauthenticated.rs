@@ -272,7 +272,7 @@ fn header_flood_is_cut_off_and_stays_off_high_priority_threads() {
     let [high, normal] = [0, 1].map(|index| after[index] - before[index]);
     println!("{high} ticks at high priority, {normal} at normal priority");
     assert!(2 * high < normal);
-    let findings = lab.ctl(&["doctor"]).stderr;
+    let findings = lab.ctl(&["doctor"]).stdout;
     assert!(findings.contains("client 192.0.2.200 sent 128 KiB"), "{findings}");
 }
 

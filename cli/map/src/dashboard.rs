@@ -9,9 +9,12 @@
 mod charts;
 mod graph;
 mod layout;
+mod network;
 mod overview;
 mod pages;
 mod panels;
+mod problems;
+mod resources;
 #[cfg(test)]
 mod tests;
 mod widgets;
@@ -255,6 +258,11 @@ impl Site {
             "flows" => panels::flows(daemon, query).await,
             "explain" => panels::explain(daemon, query).await,
             "nodes" => panels::nodes(daemon).await,
+            "all-flows" => network::flows(daemon, query).await,
+            "vips" => network::vips(daemon, query).await,
+            "revisions" => resources::revisions(daemon).await,
+            "volumes" => resources::volumes(daemon).await,
+            "certificates" => resources::certificates(daemon).await,
             "doctor" => panels::doctor(daemon).await,
             _ => return None,
         })

@@ -1,4 +1,4 @@
-//! Finds the stored labels that this release cannot use, so that `meshctl doctor` can report them.
+//! Finds the stored labels that this release cannot use, so that `meshctl status` can report them.
 //!
 //! Commands reject such labels, but another release may have stored them.
 

@@ -21,6 +21,7 @@ mod clock_skew;
 mod departure_tracker;
 mod encryption;
 mod event;
+mod forecast;
 mod in_flight;
 mod liveness;
 mod orphans;
@@ -388,6 +389,11 @@ impl Leader {
         self.removed_networks.plan(draft);
         self.departures.plan(draft);
         self.observe_draft(draft);
+        self.plan_tasks(draft);
+    }
+
+    /// Runs the stages that create and place tasks and their volumes.
+    fn plan_tasks(&mut self, draft: &mut Draft<'_>) {
         self.volume_tracker.plan(draft, &mut self.scheduler);
         self.observe_draft(draft);
         self.volumes.plan(draft, &mut self.scheduler);

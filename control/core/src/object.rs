@@ -4,6 +4,7 @@ mod certificate;
 mod cron;
 mod former_targets;
 mod local_data;
+mod monitoring;
 mod network;
 mod node;
 mod release;
@@ -37,6 +38,7 @@ pub use certificate::{
 pub use cron::{EndedRun, ScheduleStatus};
 pub use former_targets::FormerTargets;
 pub use local_data::{AnonymousVolumes, DirectoryPin, LocalData};
+pub use monitoring::{Incident, Monitoring};
 pub use network::{GATEWAY_NETWORK, Network, TaskEndpoint};
 pub use node::{ManagerStatus, Node, NodeDescription, NodeState, NodeStatus, Silence};
 pub use release::{Member, Release, Revision};
@@ -147,6 +149,8 @@ pub struct Cluster {
     pub encryption: crate::encryption::Stage,
     #[n(14)]
     pub https: Option<HttpsKeys>,
+    #[cbor(n(15), skip_if = "mesh_encoding::is_default")]
+    pub monitoring: Monitoring,
 }
 
 /// A service: its spec, its allocated VIPs and ports, and the progress of operations on it.
@@ -442,8 +446,12 @@ impl Task {
 
     /// Returns whether the task's node has been asked to run the task, and has not reported its end.
     pub(crate) fn may_be_running(&self) -> bool {
-        self.desired_state == TaskState::Running
-            && (TaskState::Assigned..=TaskState::Running).contains(&self.status.state)
+        self.desired_state == TaskState::Running && self.is_on_node()
+    }
+
+    /// Returns whether the task has been assigned to a node and has not ended.
+    pub fn is_on_node(&self) -> bool {
+        (TaskState::Assigned..=TaskState::Running).contains(&self.status.state)
     }
 
     /// Returns whether the task passes its health check or has none.

@@ -340,10 +340,9 @@ impl Scheduler {
 /// state `Ready` waits for the retired tasks to end.
 fn would_overlap(store: &Store, task: &Task, node: NodeId) -> bool {
     let others = store.slot_tasks(task.service, task.slot).filter(|other| other.id != task.id);
-    others.filter(|other| other.node == Some(node)).any(|other| {
-        (TaskState::Assigned..=TaskState::Running).contains(&other.status.state)
-            && (other.should_run() || task.desired_state != TaskState::Ready)
-    })
+    others
+        .filter(|other| other.node == Some(node))
+        .any(|other| other.is_on_node() && (other.should_run() || task.desired_state != TaskState::Ready))
 }
 
 /// Returns whether a stopping task may still hold ports or resources that `task` needs on the node of its anonymous

@@ -108,6 +108,8 @@ pub struct Store {
     stack_services: OrdSet<(Arc<str>, ServiceId)>,
     routes: routes::RouteIndex,
     slots: OrdSet<(ServiceId, u32, TaskId)>,
+    /// The services that were removed, but still have tasks.
+    removed_services: OrdSet<ServiceId>,
     placed: OrdSet<(NodeId, TaskId)>,
     addresses: OrdMap<(NetworkId, IpAddr), Key>,
     ingress_ports: OrdMap<(Port, Protocol), ServiceId>,

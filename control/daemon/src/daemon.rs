@@ -9,6 +9,7 @@ mod join;
 mod leave;
 mod metrics;
 mod rejoin;
+mod report;
 mod restore;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,6 +19,7 @@ use mesh_agent::network::dns_socket;
 use mesh_agent::session::{CloseReason, SessionState};
 use mesh_api_server::backend::{InitRequest, JoinRequest};
 use mesh_api_server::engine::Engine;
+use mesh_api_server::observe::monitor::Monitor;
 use mesh_api_server::remote_api::RemoteApi;
 use mesh_core::id::NodeId;
 use mesh_dataplane::Dataplane;
@@ -65,6 +67,7 @@ struct Inner {
     api: RemoteApi,
     /// Client for the local Docker Engine. The engine might not be installed or running.
     engine: Engine,
+    monitor: Monitor,
 }
 
 /// The node's cluster membership state.
@@ -133,7 +136,16 @@ impl Daemon {
             }
         };
         let engine = Engine::at(config.docker_socket.clone());
-        Ok(Self { inner: Arc::new(Inner { config, state, status: Mutex::new(status), api, engine }) })
+        Ok(Self {
+            inner: Arc::new(Inner {
+                config,
+                state,
+                status: Mutex::new(status),
+                api,
+                engine,
+                monitor: Monitor::default(),
+            }),
+        })
     }
 
     fn status(&self) -> MutexGuard<'_, Status> {

@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Markup, html};
 use mesh_api::engine::service::Service;
-use mesh_api::map::{MapEdge, MapParty, TaskTraffic};
+use mesh_api::map::{MapEdge, MapParty};
+use mesh_api::status::Problem;
 
 use super::layout::{Layouts, Point, Shape};
-use super::widgets::{edge_link, edge_table, replicas, service_link, update_state};
+use super::problems;
+use super::widgets::{edge_link, edge_table, service_link, update_state};
 use crate::summary::{Health, Summary, rate, short_name};
 
 /// Maximum number of edges in one graph. The layout of a larger graph would be slow and unreadable.
@@ -20,7 +22,7 @@ const SCALE_MIN: f64 = 0.7;
 
 /// The context in which a graph is drawn.
 pub struct Canvas<'a> {
-    pub tasks: &'a [TaskTraffic],
+    pub problems: &'a [Problem],
     pub layouts: &'a Layouts,
     /// All services, by name.
     pub services: &'a BTreeMap<&'a str, &'a Service>,
@@ -90,10 +92,10 @@ impl Canvas<'_> {
     fn node(&self, party: &MapParty, (x, y): Point, (width, height): Point) -> Markup {
         let service = self.services.get(party.name.as_str()).filter(|_| party.is_service());
         let (health, detail) = match (
-            service.map(|service| (replicas(service), update_state(service, self.tasks))),
+            service.map(|service| (problems::of_service(self.problems, service), update_state(service))),
             party.kind.as_str(),
         ) {
-            (Some(((health, _), Some((update, state)))), _) => (health.max(update), state.to_owned()),
+            (Some(((health, _), Some(state))), _) => (health, state.to_owned()),
             (Some((tasks, None)), _) => tasks,
             (None, "service") => (Health::Unknown, "removed".to_owned()),
             (None, "outside" | "route") => (Health::Unknown, "clients".to_owned()),

@@ -7,23 +7,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Markup, html};
 use mesh_api::engine::node::Node;
-use mesh_api::engine::service::{NAMESPACE_LABEL, Obstacle, Service};
+use mesh_api::engine::service::{NAMESPACE_LABEL, Service};
 use mesh_api::map::{MapEdge, MapParty, ServiceMap};
 
 use super::graph::Canvas;
 use super::layout::Layouts;
-use super::widgets::{
-    self, Query, badge, canary_errors, edge_link, replicas, service_link, text, tile, update_state, value,
-};
+use super::problems;
+use super::widgets::{self, Query, service_link, text, tile, value};
 use crate::Daemon;
-use crate::summary::{
-    Health, NOT_MEASURED, Summary, duration, edge_name, number, percent, rate, short_name, slowest_service,
-};
+use crate::summary::{NOT_MEASURED, duration, number, percent, rate, short_name, slowest_service};
 
 /// The horizontal padding and border of a stack's card, in pixels.
 const CARD_PADDING: f64 = 34.0;
-/// Maximum number of problems to show while the problem list is collapsed.
-const PROBLEMS_MAX: usize = 8;
+const SERVICES: &str = "/services?status=true";
 
 fn stack_of(service: &Service) -> &str {
     service.spec.labels.get(NAMESPACE_LABEL).map_or("", String::as_str)
@@ -36,11 +32,15 @@ fn by_name(services: &[Service]) -> BTreeMap<&str, &Service> {
 /// Renders the front page.
 pub async fn cluster(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Result<Markup, String> {
     let path = query.map_path();
-    let (map, services, nodes): (ServiceMap, Vec<Service>, Vec<Node>) = tokio::try_join!(
-        daemon.get(&path),
-        daemon.get("/services?status=true&obstacles=true"),
-        daemon.get("/nodes")
-    )?;
+    let objects = async { tokio::try_join!(daemon.get(&path), daemon.get(SERVICES), daemon.get("/nodes")) };
+    let (problems, objects) = tokio::join!(problems::fetch(daemon), objects);
+    let problems = &problems?;
+    let (map, services, nodes): (ServiceMap, Vec<Service>, Vec<Node>) = match objects {
+        Ok(objects) => objects,
+        Err(error) => {
+            return Ok(html! { (problems::card(problems, &[])) div { (widgets::warnings(&[error])) } });
+        }
+    };
     let services = &by_name(&services);
     let mut stacks = BTreeMap::<_, Vec<_>>::new();
     for service in services.values() {
@@ -56,7 +56,7 @@ pub async fn cluster(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Resul
         cards.push(
             stack_card(
                 &Canvas {
-                    tasks: &map.tasks,
+                    problems,
                     layouts,
                     services,
                     stack,
@@ -71,7 +71,7 @@ pub async fn cluster(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Resul
     }
     Ok(html! {
         (totals(&map.edges, services.len(), &nodes))
-        div { (widgets::warnings(&map.warnings)) (problems(&map, services, &nodes)) }
+        div { (widgets::warnings(&map.warnings)) (problems::card(problems, &map.edges)) }
         @if services.is_empty() {
             section.card.welcome {
                 h2 { "No services yet" }
@@ -101,7 +101,7 @@ async fn stack_card(canvas: &Canvas<'_>, members: &[&Service], edges: Vec<&MapEd
                 div.chips {
                     span.detail { "No traffic with others" }
                     @for service in idle {
-                        @let (health, count) = replicas(service);
+                        @let (health, count) = problems::of_service(canvas.problems, service);
                         @let party = MapParty { name: service.spec.name.clone(), stack: canvas.stack.to_owned(), ..MapParty::default() };
                         a.chip.(health.name()) href=(service_link(&party.name)) data-name=(party.name) {
                             (short_name(&party, canvas.stack)) " " span.detail { (count) }
@@ -140,104 +140,17 @@ fn totals(edges: &[MapEdge], services: usize, nodes: &[Node]) -> Markup {
     }
 }
 
-/// Returns the severity, the kind and a description of each problem of `service`.
-fn service_problems(service: &Service, map: &ServiceMap) -> Vec<(Health, &'static str, String)> {
-    if let Some(schedule) = &service.schedule_status {
-        let failed = schedule.error().map(|error| (Health::Failing, "run failed", error.to_owned()));
-        let skipped = (schedule.recent_skips > 0)
-            .then(|| (Health::Degraded, "run skipped", schedule.skip_reason.clone()));
-        return failed.into_iter().chain(skipped).collect();
-    }
-    let mut found = Vec::new();
-    match (&service.obstacle, replicas(service)) {
-        (Some(Obstacle::TaskFailed { error, .. }), _) if service.job_status.is_some() => {
-            found.push((Health::Failing, "job failed", error.clone()));
-        }
-        (Some(Obstacle::Dependency { service, failed: true, .. }), _) => {
-            return vec![(Health::Failing, "blocked", format!("its new version waits for {service}"))];
-        }
-        (_, (health @ (Health::Failing | Health::Degraded), count)) => found.push((health, "tasks", count)),
-        _ => {}
-    }
-    if let Some(status) = &service.update_status {
-        let analysis = Some(&status.canary_analysis).filter(|text| !text.is_empty());
-        let detail = analysis
-            .map(|text| format!("canary analysis {text}"))
-            .or_else(|| canary_errors(service, &map.tasks));
-        let state = update_state(service, &map.tasks)
-            .or(status.canary_withdrawn.then_some((Health::Degraded, "rolled back")));
-        found.extend(
-            state.map(|(health, state)| (health, state, detail.unwrap_or_else(|| status.message.clone()))),
-        );
-    }
-    let skews = map.skews.iter().filter(|skew| skew.service == service.spec.name);
-    found.extend(skews.map(|skew| (Health::Unknown, "skew", skew.message.clone())));
-    found
-}
-
-/// Lists the nodes, services and edges that need attention, the worst first.
-fn problems(map: &ServiceMap, services: &BTreeMap<&str, &Service>, nodes: &[Node]) -> Markup {
-    let mut found = Vec::new();
-    for node in nodes.iter().filter(|node| node.status.state != "ready") {
-        found.push((
-            Health::Failing,
-            "node",
-            "nodes".to_owned(),
-            node.description.hostname.clone(),
-            node.status.state.clone(),
-        ));
-    }
-    for (name, service) in services {
-        for (health, kind, detail) in service_problems(service, map) {
-            found.push((health, kind, service_link(name), (*name).to_owned(), detail));
-        }
-    }
-    for edge in &map.edges {
-        let (health, Summary { success, problems, .. }) = (Health::of(&edge.traffic), Summary::of(edge));
-        let is_doubtful =
-            health == Health::Unknown && edge.traffic.requests.is_some() && !problems.is_empty();
-        if health < Health::Degraded && !is_doubtful {
-            continue;
-        }
-        let detail = if health == Health::Denied {
-            "blocked by network policy".to_owned()
-        } else if is_doubtful || edge.traffic.success_rate.is_none() {
-            problems
-        } else {
-            format!("success {success} ({problems})")
-        };
-        found.push((health, health.name(), edge_link(edge), edge_name(edge), detail));
-    }
-    found.sort_by_key(|(health, ..)| std::cmp::Reverse(*health));
-    let list = |entries: &[(Health, &str, String, String, String)]| {
-        html! {
-            ul { @for (health, kind, link, name, detail) in entries {
-                li { (badge(*health, kind)) a href=(link) { (name) } span.detail { (detail) } }
-            } }
-        }
-    };
-    let (first, rest) = found.split_at(found.len().min(PROBLEMS_MAX));
-    html! {
-        @if !first.is_empty() {
-            section.card.problems {
-                h2 { "Needs attention" }
-                (list(first))
-                @if !rest.is_empty() { details { summary { "Show " (rest.len()) " more" } (list(rest)) } }
-            }
-        }
-    }
-}
-
 /// Renders the part of the service map that shows one service's incoming and outgoing traffic.
 pub async fn neighbours(daemon: &Daemon, layouts: &Layouts, query: &Query) -> Result<Markup, String> {
     let path = query.service_map_path();
-    let (map, services): (ServiceMap, Vec<Service>) =
-        tokio::try_join!(daemon.get(&path), daemon.get("/services?status=true&obstacles=true"))?;
+    let (map, services, problems): (ServiceMap, Vec<Service>, _) =
+        tokio::try_join!(daemon.get(&path), daemon.get(SERVICES), problems::fetch(daemon))?;
     let services = &by_name(&services);
     let stack = services.get(query.get("name")).map_or("", |service| stack_of(service));
-    let graph = Canvas { tasks: &map.tasks, layouts, services, stack, width: query.width(), has_table: true }
-        .draw(map.edges.iter().collect())
-        .await?;
+    let graph =
+        Canvas { problems: &problems, layouts, services, stack, width: query.width(), has_table: true }
+            .draw(map.edges.iter().collect())
+            .await?;
     Ok(html! {
         div { (widgets::warnings(&map.warnings)) }
         @if map.edges.is_empty() { (widgets::empty("This service has had no traffic in the selected period.")) }

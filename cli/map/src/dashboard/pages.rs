@@ -3,6 +3,7 @@
 use maud::{DOCTYPE, Markup, html};
 use mesh_api::percent_encode;
 
+use super::network::FLOW_FILTERS;
 use super::widgets::{PERIODS, Query, edge_query, party};
 use crate::summary::{Health, port_name};
 
@@ -13,6 +14,28 @@ fn region(source: &str, seconds: u32) -> Markup {
 
 fn card(title: &str, source: &str, seconds: u32) -> Markup {
     html! { section.card { h2 { (title) } (region(source, seconds)) } }
+}
+
+/// Returns a text field whose value the browser adds to the regions' requests as the parameter `name`.
+fn filter(name: &str, caption: &str) -> Markup {
+    html! { input.filter type="search" name=(name) placeholder=(caption) aria-label=(caption); }
+}
+
+fn flows() -> Markup {
+    html! {
+        div.heading {
+            h1 { "Flows" }
+            div.filters {
+                select.filter name="show" aria-label="Kind of flows" {
+                    option value="tracked" { "Current flows" }
+                    option value="failures" { "Failures in the period" }
+                    option value="events" { "All events in the period" }
+                }
+                @for (name, caption) in FLOW_FILTERS { (filter(name, caption)) }
+            }
+        }
+        section.card { (region("all-flows?", 5)) }
+    }
 }
 
 /// Returns the page `name`, or `None` if there is no such page. `host` is the daemon's address.
@@ -66,6 +89,23 @@ pub fn page(name: &str, query: &Query, host: &str) -> Option<Markup> {
                 },
             )
         }
+        "flows" => ("Flows".to_owned(), flows()),
+        "vips" => (
+            "VIPs".to_owned(),
+            html! {
+                div.heading { h1 { "VIPs and published ports" } (filter("text", "Service, network, address or node")) }
+                section.card { (region("vips?", 5)) }
+            },
+        ),
+        "resources" => (
+            "Resources".to_owned(),
+            html! {
+                div.heading { h1 { "Resources" } }
+                (card("Revisions", "revisions?", 10))
+                (card("Volumes", "volumes?", 10))
+                (card("Certificates", "certificates?", 10))
+            },
+        ),
         "nodes" => (
             "Nodes".to_owned(),
             html! {
@@ -79,12 +119,16 @@ pub fn page(name: &str, query: &Query, host: &str) -> Option<Markup> {
     Some(shell(name, &title, host, &content))
 }
 
+/// The name and the caption of each page that the header links to, apart from the map.
+const TABS: [(&str, &str); 4] =
+    [("flows", "Flows"), ("vips", "VIPs"), ("resources", "Resources"), ("nodes", "Nodes")];
+
 /// The legend's text for each of [`Health::ALL`].
 const MEANINGS: [&str; 5] = [
     "Healthy",
     "Outcome not measured",
-    "0.5% or more fail, or some are held",
-    "5% or more fail",
+    "Warning, or 0.5% of an edge's traffic fails or waits",
+    "Critical, or 5% of an edge's traffic fails",
     "Denied by policy",
 ];
 
@@ -104,10 +148,10 @@ fn shell(name: &str, title: &str, host: &str, content: &Markup) -> Markup {
                 header {
                     a.brand href="./" { img src="icon.svg" alt="" width="24" height="24"; span { "mesh" } }
                     nav {
-                        a href="./" aria-current=[(name != "nodes").then_some("page")] { "Map" }
-                        a href="nodes" aria-current=[(name == "nodes").then_some("page")] { "Nodes" }
+                        a href="./" aria-current=[TABS.iter().all(|it| it.0 != name).then_some("page")] { "Map" }
+                        @for (page, caption) in TABS { a href=(page) aria-current=[(name == page).then_some("page")] { (caption) } }
                     }
-                    select #period aria-label="Period" hidden[name == "nodes"] {
+                    select #period aria-label="Period" hidden[matches!(name, "nodes" | "vips" | "resources")] {
                         @for (seconds, text) in PERIODS { option value=(seconds) { (text) } }
                     }
                     button #theme type="button" aria-label="Switch between the light and the dark theme" { "◐" }
@@ -119,7 +163,7 @@ fn shell(name: &str, title: &str, host: &str, content: &Markup) -> Markup {
                 footer {
                     span { "Read-only view of " (host) }
                     span.keys {
-                        @for (key, action) in [("m", "map"), ("n", "nodes"), ("/", "find"), ("j k", "move"), ("Esc", "back"), ("t", "theme")] {
+                        @for (key, action) in [("m", "map"), ("f", "flows"), ("n", "nodes"), ("/", "find"), ("j k", "move"), ("Esc", "back"), ("t", "theme")] {
                             kbd { (key) } " " (action) " "
                         }
                     }

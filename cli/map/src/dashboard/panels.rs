@@ -7,13 +7,16 @@ use mesh_api::engine::service::{NAMESPACE_LABEL, Service, TaskSpec};
 use mesh_api::engine::task::Task;
 use mesh_api::human::{printable, short_task_name};
 use mesh_api::map::{ClusterUsage, EdgeRequests, MapEdge, ServiceMap};
-use mesh_api::mesh::{Diagnostics, Flow, PathRoute, PeerPath, Rollout, Vip};
+use mesh_api::mesh::{PathRoute, PeerPath, Rollout, Vip};
 use mesh_api::percent_encode;
 use mesh_api::policy::ConnectionCheck;
+use mesh_api::status::{NodePaths, Status, SubjectKind};
 
+use super::network::flow_table;
+use super::problems;
 use super::widgets::{
-    self, Query, age, badge, bytes, edge_query, empty, meter, optional, replicas, table, text, tile,
-    update_state, value,
+    self, Query, age, badge, bytes, edge_query, empty, meter, optional, table, text, tile, update_state,
+    value,
 };
 use crate::summary::{Health, Summary, duration, outcomes, percent, request_cells};
 use crate::{Daemon, filters};
@@ -28,7 +31,7 @@ const EXAMPLE_CLIENT: &str = "203.0.113.7";
 /// Returns the service `name` with its task counts.
 async fn find_service(daemon: &Daemon, name: &str) -> Result<Service, String> {
     let found: Vec<Service> =
-        daemon.get(&format!("/services?status=true&obstacles=true&{}", filters(&[("name", name)]))).await?;
+        daemon.get(&format!("/services?status=true&{}", filters(&[("name", name)]))).await?;
     found
         .into_iter()
         .find(|service| service.spec.name == name)
@@ -42,8 +45,11 @@ fn image(spec: &TaskSpec) -> &str {
 
 /// Renders a service's key facts and the progress of its update.
 pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
-    let service = find_service(daemon, query.get("name")).await?;
-    let (health, count) = replicas(&service);
+    let (service, problems) =
+        tokio::try_join!(find_service(daemon, query.get("name")), problems::fetch(daemon))?;
+    let (health, count) = problems::of_service(&problems, &service);
+    let subject = SubjectKind::Service.named(&service.spec.name);
+    let own = problems.iter().filter(|problem| problem.with_consequences().any(|it| it.subject == subject));
     let ports = service
         .endpoint
         .ports
@@ -53,17 +59,11 @@ pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
         .filter(|ports| !ports.is_empty());
     let mut update = html! {};
     if let Some(status) = &service.update_status {
-        let map: ServiceMap = daemon.get(&query.service_map_path()).await?;
-        let state = update_state(&service, &map.tasks);
+        let state = update_state(&service);
         let rollout: Rollout = daemon.get(&format!("/mesh/v1/services/{}/rollout", service.id)).await?;
         let done = rollout.replicas.iter().filter(|it| it.state == "running" && it.error.is_empty()).count();
         let desired = service.service_status.as_ref().map_or(0, |status| status.desired_tasks);
-        let finished = if status.state == "completed" {
-            (Health::Good, "completed")
-        } else {
-            (Health::Degraded, "rolled back")
-        };
-        let (health, name) = state.unwrap_or(finished);
+        let name = state.unwrap_or(if status.state == "completed" { "completed" } else { "rolled back" });
         update = html! {
             section.card {
                 h2 { "Update " (badge(health, name)) }
@@ -76,6 +76,7 @@ pub async fn service(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
         };
     }
     Ok(html! {
+        div { (problems::card(own, &[])) }
         dl.tiles.facts {
             (tile("Tasks", &badge(health, &count)))
             @if let Some(schedule) = &service.schedule_status {
@@ -268,20 +269,9 @@ pub async fn edge(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
 /// Renders a table of the most recent flows between the caller and the target of a service map edge.
 pub async fn flows(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
     let flows = daemon.flows(&query.edge()).await?;
-    let size = |count: Option<u64>| optional(count.map(bytes));
-    let end = |task: &str, address: &str| html! { (short_task_name(task)) " " span.detail { (address) } };
-    let row = |flow: &Flow| {
-        let health = match flow.state.as_str() {
-            "established" => Health::Good,
-            "refused" => Health::Failing,
-            _ => Health::Unknown,
-        };
-        let (from, to) = (end(&flow.caller_task, &flow.client), end(&flow.task, &flow.backend));
-        [from, to, text(&flow.node), badge(health, &flow.state), size(flow.sent), size(flow.received)]
-    };
     Ok(html! {
         @if flows.is_empty() { (empty("No tracked flows. Connections denied on the source node are not tracked.")) }
-        @else { (table(["From", "To", "Node", "State", "Sent", "Received"], flows.iter().take(ROWS_MAX / 3).map(row))) }
+        @else { (flow_table(flows.iter().take(ROWS_MAX / 3))) }
         @if flows.len() > ROWS_MAX / 3 { p.empty { code { "meshctl flow ls" } " lists the other flows." } }
     })
 }
@@ -335,8 +325,8 @@ pub async fn explain(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
 /// Renders the state, version and resource usage of each node.
 pub async fn nodes(daemon: &Daemon) -> Result<Markup, String> {
     let running = format!("/tasks?{}", filters(&[("desired-state", "running")]));
-    let (mut nodes, tasks): (Vec<Node>, Vec<Task>) =
-        tokio::try_join!(daemon.get("/nodes"), daemon.get(&running))?;
+    let (mut nodes, tasks, problems): (Vec<Node>, Vec<Task>, _) =
+        tokio::try_join!(daemon.get("/nodes"), daemon.get(&running), problems::fetch(daemon))?;
     let usage: ClusterUsage = daemon.get("/mesh/v1/usage").await.unwrap_or_default();
     nodes.sort_by_key(|node| (node.description.hostname.len(), node.description.hostname.clone()));
     let row = |node: &Node| {
@@ -347,10 +337,9 @@ pub async fn nodes(daemon: &Daemon) -> Result<Markup, String> {
             }
             _ => node.spec.role.clone(),
         };
-        let state = badge(
-            if node.status.state == "ready" { Health::Good } else { Health::Failing },
-            &node.status.state,
-        );
+        let subject = SubjectKind::Node.named(&node.description.hostname);
+        let state =
+            badge(problems::health(&problems, &subject, node.status.state == "ready"), &node.status.state);
         let used = usage.nodes.iter().find(|it| it.node == node.description.hostname);
         let count = tasks.iter().filter(|task| task.node_id == node.id).count();
         let (name, version) =
@@ -374,7 +363,7 @@ pub async fn nodes(daemon: &Daemon) -> Result<Markup, String> {
 }
 
 /// Renders the paths between all nodes, starting with those that need attention.
-fn path_table(reports: &[Diagnostics]) -> Markup {
+fn path_table(nodes: &[NodePaths]) -> Markup {
     let health = |path: &PeerPath| match path.route {
         PathRoute::Direct if path.problems.is_empty() => Health::Good,
         PathRoute::Direct | PathRoute::Relayed => Health::Degraded,
@@ -382,7 +371,7 @@ fn path_table(reports: &[Diagnostics]) -> Markup {
         PathRoute::Unknown => Health::Unknown,
     };
     let mut paths: Vec<_> =
-        reports.iter().flat_map(|it| it.paths.iter().map(|path| (&it.node, path))).collect();
+        nodes.iter().flat_map(|it| it.paths.iter().map(|path| (&it.hostname, path))).collect();
     paths.sort_by_key(|(_, path)| health(path) == Health::Good);
     let row = |(node, path): (&String, &PeerPath)| {
         [
@@ -398,22 +387,14 @@ fn path_table(reports: &[Diagnostics]) -> Markup {
 
 /// Renders the paths and the findings of `meshctl doctor`.
 pub async fn doctor(daemon: &Daemon) -> Result<Markup, String> {
-    let reports: Vec<Diagnostics> = daemon.lines("/mesh/v1/cluster/diagnostics").await?;
-    let mut findings = Vec::new();
-    for Diagnostics { node, problems, advice, paths, .. } in &reports {
-        findings.extend(problems.iter().map(|problem| (Health::Failing, node.clone(), problem)));
-        for path in paths {
-            let peer = path.peer_name();
-            findings.extend(
-                path.problems.iter().map(|problem| (Health::Failing, format!("{node} → {peer}"), problem)),
-            );
-        }
-        findings.extend(advice.iter().map(|advice| (Health::Degraded, node.clone(), advice)));
-    }
-    let paths: usize = reports.iter().map(|report| report.paths.len()).sum();
+    let status: Status = daemon.get("/mesh/v1/cluster/diagnostics").await?;
+    let paths: usize = status.paths.iter().map(|node| node.paths.len()).sum();
     Ok(html! {
-        ul.checks { @for (health, subject, finding) in &findings { li { (badge(*health, subject)) div { (finding) } } } }
-        p.empty { @if findings.is_empty() { "No problems. " } "Checked " (reports.len()) " nodes and " (paths) " paths between them." }
-        @if paths > 0 { (path_table(&reports)) }
+        div.problems { (problems::list(&Vec::from_iter(&status.problems), &[])) }
+        p.empty {
+            @if status.broken() == 0 { "No problems. " }
+            "Checked " (status.paths.len()) " nodes and " (paths) " paths between them."
+        }
+        @if paths > 0 { (path_table(&status.paths)) }
     })
 }

@@ -49,7 +49,9 @@ async fn requests_need_the_token_and_a_loopback_host() {
 async fn parameters_and_errors_are_escaped() {
     let site = site().await;
     let hostile = mesh_api::percent_encode(&format!("service:\">{HOSTILE}"));
-    for page in ["", "service", "edge", "region/overview", "region/logs"] {
+    for page in
+        ["", "service", "edge", "region/overview", "region/logs", "region/all-flows", "region/volumes"]
+    {
         let path =
             format!("/{}/{page}?name={hostile}&from={hostile}&to={hostile}&protocol={hostile}", site.token);
         let body = send(&site, Method::GET, "localhost", &path)

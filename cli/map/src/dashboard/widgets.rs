@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use maud::{Markup, html};
-use mesh_api::engine::service::{Obstacle, Service};
+use mesh_api::engine::service::Service;
 use mesh_api::human::human_duration;
-use mesh_api::map::{MapEdge, MapParty, TaskTraffic, Utilization};
+use mesh_api::map::{MapEdge, MapParty, Utilization};
 use mesh_api::mesh::RolloutReason;
 use mesh_api::percent_encode;
 use percent_encoding::percent_decode_str;
@@ -35,10 +35,14 @@ impl Query {
         self.0.get(name).map_or("", String::as_str)
     }
 
+    /// Returns the length of the selected time period in seconds.
+    pub fn period(&self) -> u32 {
+        PERIODS.iter().find(|(seconds, _)| self.get("since").parse() == Ok(*seconds)).unwrap_or(&PERIODS[0]).0
+    }
+
     /// Returns the API path for requesting the service map of the selected time period.
     pub fn map_path(&self) -> String {
-        let period = PERIODS.iter().find(|(seconds, _)| self.get("since").parse() == Ok(*seconds));
-        format!("/mesh/v1/map?since={}s", period.unwrap_or(&PERIODS[0]).0)
+        format!("/mesh/v1/map?since={}s", self.period())
     }
 
     /// Returns [`Self::map_path`] for only the service in the parameter `name`.
@@ -82,66 +86,44 @@ pub fn party(party: &MapParty) -> Markup {
     html! { @if party.is_service() { a href=(service_link(&party.name)) { (party.name) } } @else { (party.name) } }
 }
 
-/// Returns the service's health based on its tasks, and a short description such as `2/3 running`.
-pub fn replicas(service: &Service) -> (Health, String) {
+/// Returns whether all tasks of `service` run or have completed, and a short description such as `2/3 running`.
+pub fn replicas(service: &Service) -> (bool, String) {
     let status = service.service_status.as_ref();
     let (running, desired, completed) =
         status.map_or((0, 0, 0), |it| (it.running_tasks, it.desired_tasks, it.completed_tasks));
     if let Some(schedule) = &service.schedule_status {
-        let (health, text) = match &schedule.last_run {
-            _ if schedule.error().is_some() => (Health::Failing, "run failed"),
-            _ if schedule.recent_skips > 0 => (Health::Degraded, "run skipped"),
-            _ if schedule.running => (Health::Unknown, "job running"),
-            Some(_) => (Health::Good, "run succeeded"),
-            None => (Health::Unknown, "no run yet"),
+        let text = match &schedule.last_run {
+            _ if schedule.running => "job running",
+            _ if schedule.error().is_some() => "run failed",
+            Some(_) => return (true, "run succeeded".to_owned()),
+            None => "no run yet",
         };
-        return (health, text.to_owned());
+        return (false, text.to_owned());
     }
     if service.job_status.is_some() {
         let job = service.spec.mode.as_ref().and_then(|mode| mode.replicated_job.as_ref());
         let total = job.map_or((completed + desired).max(1), |job| job.total_completions.unwrap_or(1));
-        return match service.obstacle {
-            Some(Obstacle::TaskFailed { .. }) => (Health::Failing, "job failed".to_owned()),
-            _ if completed >= total => (Health::Good, "job complete".to_owned()),
-            _ => (Health::Unknown, format!("{completed}/{total} complete")),
-        };
+        let is_complete = completed >= total;
+        return (
+            is_complete,
+            if is_complete { "job complete".to_owned() } else { format!("{completed}/{total} complete") },
+        );
     }
     if completed > 0 && running + completed >= desired {
-        return (Health::Good, format!("{completed}/{desired} complete"));
+        return (true, format!("{completed}/{desired} complete"));
     }
-    let health = match running {
-        _ if desired == 0 => Health::Unknown,
-        0 => Health::Failing,
-        _ if running < desired => Health::Degraded,
-        _ => Health::Good,
-    };
-    (health, format!("{running}/{desired} running"))
+    (desired > 0 && running >= desired, format!("{running}/{desired} running"))
 }
 
-/// Describes the server errors of the service's canary, if they affect at least 5% of its requests in `tasks`.
-pub fn canary_errors(service: &Service, tasks: &[TaskTraffic]) -> Option<String> {
-    let canaries = || tasks.iter().filter(|it| it.is_canary && it.service == service.spec.name);
-    let requests = canaries().filter_map(|it| it.requests).fold(0, u64::saturating_add);
-    let errors = canaries().map(|it| it.server_errors).fold(0, u64::saturating_add);
-    (errors != 0 && errors >= requests / 20)
-        .then(|| format!("{errors} of {requests} requests failed on the new version"))
-}
-
-/// Returns the health and the display text of the service's update or rollback. Returns `None` unless one is in
-/// progress or paused.
-pub fn update_state(service: &Service, tasks: &[TaskTraffic]) -> Option<(Health, &'static str)> {
+/// Names the state of the service's update or rollback. Returns `None` unless one is in progress or paused.
+pub fn update_state(service: &Service) -> Option<&'static str> {
     let status = service.update_status.as_ref()?;
-    Some(match status.state.as_str() {
-        "updating" | "paused" if status.canary_withdrawn || canary_errors(service, tasks).is_some() => {
-            (Health::Failing, "canary failing")
-        }
-        "updating" => (Health::Unknown, "updating"),
-        "paused" if status.reason == Some(RolloutReason::CanaryUndecided) => {
-            (Health::Degraded, "canary held")
-        }
-        "paused" if status.reason == Some(RolloutReason::Canary) => (Health::Unknown, "canary"),
-        "paused" | "rollback_paused" => (Health::Failing, "paused"),
-        "rollback_started" => (Health::Degraded, "rolling back"),
+    Some(match (status.state.as_str(), status.reason) {
+        ("updating", _) => "updating",
+        ("paused", Some(RolloutReason::CanaryUndecided)) => "canary held",
+        ("paused", Some(RolloutReason::Canary)) => "canary",
+        ("paused" | "rollback_paused", _) => "paused",
+        ("rollback_started", _) => "rolling back",
         _ => return None,
     })
 }

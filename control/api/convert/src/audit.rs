@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mesh_core::secret::SecretString;
 use mesh_core::store::{AuditRecord, Key, Object, Store, Transaction, Write};
 use mesh_core::user::Users;
 use serde_json::{Value, json};
@@ -121,6 +122,8 @@ fn values(object: &Object) -> Value {
                 json!({"Worker": it.worker_token.expose(), "Manager": it.manager_token.expose()});
             fields["UnlockKey"] = json!(it.unlock_key.expose());
             fields["InternalAuthority"] = json!(it.https.as_ref().map(|keys| &keys.root));
+            fields["Webhook"] = json!(it.monitoring.webhook.as_ref().map(SecretString::expose));
+            fields["Heartbeat"] = json!(it.monitoring.heartbeat.as_ref().map(SecretString::expose));
             fields["ClusterVersion"] = json!(it.version);
             fields
         }

@@ -276,7 +276,8 @@ fn show_revision(revision: &Revision) -> StackRevision {
 /// Maximum number of published ports of one service that a stack's status lists.
 const PORTS_MAX: usize = 8;
 
-fn addresses(service: &Service, store: &Store) -> Vec<String> {
+/// Returns the URLs and published ports of `service`, each after the service's name.
+pub fn addresses(service: &Service, store: &Store) -> Vec<String> {
     let [http, https] = store.gateway_ports();
     let suffix = |port, default| if port == default { String::new() } else { format!(":{port}") };
     let routes = service.spec.routing().routes.iter().map(|it| match it.scheme {

@@ -88,6 +88,7 @@ mod tests {
             next_vni: 4096,
             users: None,
             https: None,
+            monitoring: mesh_core::object::Monitoring::default(),
             encryption: mesh_core::encryption::Stage::Off,
         }
     }

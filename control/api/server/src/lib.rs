@@ -52,6 +52,7 @@ mod tests;
 use std::sync::Arc;
 
 use axum::Extension;
+use axum::extract::FromRef;
 use futures_util::future::OptionFuture;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
@@ -79,7 +80,7 @@ pub struct Listeners {
 /// Serves the API on `listeners` until `shutdown` resolves and the requests in progress have finished.
 ///
 /// Other nodes call this node's API through `remote`. This function installs the API's HTTP routers in `remote`, and
-/// removes them when the server stops.
+/// removes them when the server stops. It also runs the leader's periodic [checks](observe::monitor).
 pub async fn serve(
     backend: Arc<impl Backend>,
     remote: RemoteApi,
@@ -99,8 +100,15 @@ pub async fn serve(
         let router = router::for_clients(api.clone()).layer(Extension(credential));
         http::serve(listener, CONNECTIONS_MAX, router, response::closed(closing.clone()))
     };
+    let monitor = async {
+        tokio::select! {
+            () = observe::monitor::run(FromRef::from_ref(&api)) => {}
+            () = response::closed(closing.clone()) => {}
+        }
+    };
     tokio::join!(
         closed,
+        monitor,
         serve_socket(listeners.api, Credential::ApiSocket),
         serve_socket(listeners.discovery, Credential::DiscoverySocket),
         OptionFuture::from(listeners.tls.map(|listener| tls::serve(api.clone(), listener))),

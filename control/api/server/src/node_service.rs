@@ -42,6 +42,7 @@ use crate::error::{ApiError, conflict};
 use crate::http::owner::Owner;
 use crate::http::response;
 use crate::http::transfer::chunks;
+use crate::observe::diagnostics::Depth;
 use crate::observe::{ObserveApi, capture, diagnostics, dns, flows, policy, traffic, usage};
 
 /// Time between two samples of a container's resource usage.
@@ -337,8 +338,9 @@ impl Node for NodeService {
         Ok(until_closed(self, flows.map(wire::encode_flow).map(Ok)))
     }
 
-    async fn diagnostics(&self, _: Request<DiagnosticsRequest>) -> Reply<Document> {
-        document(&diagnostics::local(&self.observe).await?)
+    async fn diagnostics(&self, request: Request<DiagnosticsRequest>) -> Reply<Document> {
+        let depth = if request.get_ref().is_passive { Depth::Passive } else { Depth::Active };
+        document(&diagnostics::local(&self.observe, depth).await?)
     }
 
     async fn policy_counts(&self, _: Request<Done>) -> Reply<Document> {

@@ -9,7 +9,9 @@ pub(crate) mod dns;
 pub(crate) mod explain;
 pub mod flows;
 pub mod metrics;
+pub mod monitor;
 pub(crate) mod nodes;
+pub(crate) mod notifications;
 pub mod paths;
 pub(crate) mod policy;
 pub(crate) mod rollout;
@@ -26,15 +28,18 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
 use mesh_agent::network::recorder::TrafficRecorder;
-use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, PeerPath, Vip};
+use mesh_api::mesh::{Counters, DnsQueryRecord, Flow, PeerPath, Vip};
 use mesh_dataplane::Dataplane;
 use mesh_dns::question::{Explanation, Question};
 use mesh_manager::convergence::ConvergenceStatus;
 use mesh_policy::PolicyCount;
+use mesh_problems::NodeReport;
 use tokio::sync::watch::Receiver;
 
+use self::diagnostics::Depth;
 use self::flows::query::FlowQuery;
 use self::metrics::Metrics;
+use self::monitor::Monitor;
 use crate::cluster::ClusterBackend;
 use crate::error::ApiError;
 
@@ -71,8 +76,11 @@ pub trait ObserveBackend: Send + Sync + 'static {
     /// Returns a stream of this node's future flow events that match `query`.
     async fn follow_flows(&self, query: FlowQuery) -> Result<BoxStream<'static, Flow>, ApiError>;
 
-    /// Runs the `meshctl doctor` checks on the network paths from this node to its peers.
-    async fn diagnostics(&self) -> Result<Diagnostics, ApiError>;
+    /// Returns the problems of this node's components, and its network paths. The caller adds the clock and the edges.
+    async fn report(&self, depth: Depth) -> Result<NodeReport, ApiError>;
+
+    /// Returns the state of the periodic checks that this node runs while it is the leader.
+    fn monitor(&self) -> &Monitor;
 
     /// Returns the last known state of the paths from this node to its peers, without sending probes.
     async fn paths(&self) -> Result<Vec<PeerPath>, ApiError>;

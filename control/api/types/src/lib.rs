@@ -30,6 +30,7 @@ pub mod map;
 pub mod mesh;
 pub mod policy;
 pub mod route;
+pub mod status;
 pub mod user;
 
 pub use mesh_labels as label;

@@ -170,25 +170,6 @@ pub struct Flow {
     pub warning: String,
 }
 
-/// A node's diagnostics report for `meshctl doctor`, covering the node itself and its paths to other nodes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Diagnostics {
-    /// The node's hostname.
-    pub node: String,
-    /// The release of meshd on the node.
-    #[serde(skip_serializing_if = "blank")]
-    pub engine_version: String,
-    /// The node's time when it responded, in nanoseconds since the Unix epoch.
-    pub clock: u64,
-    /// Descriptions of problems with the node itself.
-    pub problems: Vec<String>,
-    /// Suggestions about settings that work but could be improved.
-    pub advice: Vec<String>,
-    /// Probe results for the paths to other nodes.
-    pub paths: Vec<PeerPath>,
-}
-
 /// The cluster's version, and the versions that its nodes support.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

@@ -9,7 +9,7 @@ use crate::label::{
     ACME_DIRECTORY, ACME_DNS_SECRET, ACME_EMAIL, ACME_ROOT, BLOCK_METADATA, DEFAULT_POLICY, Declared,
     ENCRYPTION, GATEWAY_SUBNET, GatewayValues,
 };
-use crate::object::{Cluster, Meta, Node, NodeState, VNI_MIN};
+use crate::object::{Cluster, Meta, Monitoring, Node, NodeState, VNI_MIN};
 use crate::refusal::Refusal;
 use crate::secret::SecretString;
 use crate::spec::ClusterSpec;
@@ -103,6 +103,7 @@ pub fn init_cluster(
         version,
         users: None,
         https: None,
+        monitoring: Monitoring::default(),
         encryption,
     };
     let writes =

@@ -151,8 +151,7 @@ fn forget_unplaced_tasks<'h>(draft: &mut Draft<'_>, held: impl Iterator<Item = &
 fn end_missing_tasks(draft: &mut Draft<'_>, node: NodeId, held: &[HeldTask]) -> bool {
     let held = held.iter().filter(|it| !it.is_stopping || at_most_once(draft.store(), it).is_some());
     let held: BTreeSet<_> = held.map(|task| task.id).collect();
-    let assigned = TaskState::Assigned..=TaskState::Running;
-    let tasks = draft.store().node_tasks(node).filter(|task| assigned.contains(&task.status.state));
+    let tasks = draft.store().node_tasks(node).filter(|task| task.is_on_node());
     let missing: Vec<_> = tasks.filter(|task| !held.contains(&task.id)).cloned().collect();
     for task in &missing {
         let err = "the task ended after the cluster backup was taken";

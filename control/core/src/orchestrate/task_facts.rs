@@ -38,7 +38,7 @@ pub(super) fn is_lost(draft: &Draft<'_>, task: &Task) -> bool {
     let has_no_node = task.node.and_then(|node| draft.store().member(node)).is_none();
     task.status.state.is_final()
         || task.status.container.as_ref().is_some_and(|container| container.health == Health::Stopping)
-        || (is_assigned(task) && (has_no_node || (!task.may_be_running() && is_overdue(draft, task))))
+        || (task.is_on_node() && (has_no_node || (!task.may_be_running() && is_overdue(draft, task))))
 }
 
 /// Returns whether the task needs a replacement although it may still be running, because its node is
@@ -93,12 +93,7 @@ pub(super) fn lost_at(store: &Store, task: &Task) -> Option<Timestamp> {
 /// ends, so the replacement task can wait for that report.
 pub(super) fn is_active_on_live_node(store: &Store, task: &Task) -> bool {
     let node = task.node.and_then(|node| store.node(node));
-    is_assigned(task) && node.is_some_and(|node| !node.status.state.is_down_or_left())
-}
-
-/// Returns whether the task has been assigned to a node and has not ended.
-fn is_assigned(task: &Task) -> bool {
-    (TaskState::Assigned..=TaskState::Running).contains(&task.status.state)
+    task.is_on_node() && node.is_some_and(|node| !node.status.state.is_down_or_left())
 }
 
 /// Returns whether a new task for `slot` (one replica of a service) must wait for the slot's previous task to stop.
@@ -106,7 +101,7 @@ fn is_assigned(task: &Task) -> bool {
 /// `next` is the node that the new task must run on, if any. If the previous task is on a node that is down, the new
 /// task waits only if it must run on that same node.
 pub(super) fn is_being_vacated(store: &Store, slot: Slot, next: Option<NodeId>) -> bool {
-    let is_next_there = |task: &Task| is_assigned(task) && task.node == next;
+    let is_next_there = |task: &Task| task.is_on_node() && task.node == next;
     let holds = |task: &Task| is_active_on_live_node(store, task) || is_next_there(task);
     slot.tasks(store).iter().any(|task| !task.should_run() && holds(task))
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::integrity::has_endpoint;
 use super::{Key, Store};
-use crate::id::NetworkId;
+use crate::id::{NetworkId, ServiceId};
 use crate::object::{EndpointId, GATEWAY_NETWORK, Network, Service, Task, TaskEndpoint, Vni};
 use crate::port::PublishMode;
 
@@ -79,6 +79,15 @@ impl Store {
             } else {
                 self.host_ports.insert((port.published, port.protocol, new.id));
             }
+        }
+    }
+
+    /// Records whether the service `id` has been removed but still has tasks.
+    pub(super) fn index_removed_service(&mut self, id: ServiceId) {
+        if self.service(id).is_none() && self.service_tasks(id).next().is_some() {
+            self.removed_services.insert(id);
+        } else {
+            self.removed_services.remove(&id);
         }
     }
 

@@ -478,10 +478,10 @@ impl Store {
         let service =
             self.service(task.service).filter(|it| task.slot > 0 && it.spec.labels.parsed().at_most_once)?;
         let (id, slot) = (task.id, task.slot);
-        Some(self.tasks().filter(move |other| {
-            other.slot == slot
-                && other.id != id
-                && (TaskState::Assigned..=TaskState::Running).contains(&other.status.state)
+        let services = self.removed_services.iter().copied().chain([service.id]);
+        Some(services.flat_map(move |it| self.slot_tasks(it, slot)).filter(move |other| {
+            other.id != id
+                && other.is_on_node()
                 && (other.service == service.id
                     || other.service_name == service.spec.name
                     || service.release.predecessors.contains(&other.service))

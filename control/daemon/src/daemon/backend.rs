@@ -8,27 +8,24 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
 use mesh_agent::helpers::proxy_reports;
-use mesh_agent::helpers::request_proxy::bypass_advice;
 use mesh_agent::host::image_gc::FetchedImages;
-use mesh_agent::host::node_description::hostname;
 use mesh_agent::network::facts::HoldScope;
 use mesh_agent::network::recorder::TrafficRecorder;
 use mesh_api::engine::system::MapUsage;
-use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, PeerPath, Vip};
+use mesh_api::mesh::{Counters, DnsQueryRecord, Flow, PeerPath, Vip};
 use mesh_api_server::backend::{
     AdminBackend, ClusterBackend, DockerBackend, InitRequest, JoinRequest, JoinTokens, NodeInfo,
     ObserveBackend, ReplicatedStore, RestoreRequest,
 };
 use mesh_api_server::engine::{Engine, SharedNetwork};
 use mesh_api_server::error::ApiError;
-use mesh_api_server::observe::diagnostics;
+use mesh_api_server::observe::diagnostics::Depth;
 use mesh_api_server::observe::flows::query::FlowQuery;
 use mesh_api_server::observe::flows::{node as flows, requests};
 use mesh_api_server::observe::metrics::Metrics;
+use mesh_api_server::observe::monitor::Monitor;
 use mesh_api_server::observe::{HoldQuery, paths, view};
 use mesh_api_server::standalone::StandaloneContainers;
-use mesh_core::encryption::Stage;
-use mesh_core::engine_info::GatewayStatus;
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::{Health, NodeDescription};
 use mesh_core::store::Store;
@@ -38,6 +35,7 @@ use mesh_dns::stats::Stats;
 use mesh_manager::convergence::ConvergenceStatus;
 use mesh_manager::forward::LeaderClient;
 use mesh_manager::node_clients::NodeClients;
+use mesh_problems::NodeReport;
 use mesh_raft::ForcedCluster;
 use mesh_rpc::proto::AttachRequest;
 use mesh_runtime::Runtime;
@@ -50,12 +48,8 @@ use super::Daemon;
 use crate::backups::{BackupKind, LocalBackups};
 use crate::dns_query_stream;
 use crate::error::DaemonError;
-use crate::image_keeper::Shortfall;
 use crate::manager_lifecycle::ManagerPhase;
 use crate::runtime_choice::NodeRuntime;
-
-/// Maximum time for which a hung encryption server delays `node ls`.
-const SESSIONS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum time for which an API request waits for this node's promotion to complete.
 const PROMOTION_WAIT: Duration = Duration::from_secs(3);
@@ -234,55 +228,18 @@ impl ObserveBackend for Daemon {
         Ok(flows::follow(&self.dataplane()?, query).await)
     }
 
-    async fn diagnostics(&self) -> Result<Diagnostics, ApiError> {
-        // Query the engine first. A delay after the report has read the clock would appear as clock skew.
-        let engine = async { self.engine()?.inspect("/info").await }.await;
-        let dataplane = self.dataplane()?;
-        let unrestored = dataplane.restore_host_settings().await;
-        let stage = encryption_stage(self);
-        let vxlan = if stage.encrypts() { None } else { dataplane.check_paths().await };
-        let member = self.member()?;
-        let (dns_limited, proxy, bypasses) = tokio::join!(
-            self.dns_limited_tasks(),
-            member.request_proxy().diagnose(),
-            bypass_advice(dataplane)
-        );
-        let encryption = member.encryption();
-        let mut report = diagnostics::report(hostname(), stage, vxlan, &encryption.sessions().await);
-        report
-            .problems
-            .extend(unrestored.iter().map(|error| format!("cannot restore a host setting: {error}")));
-        report.problems.extend(mesh_process::limits::recent().iter().map(ToString::to_string));
-        let gateway = self.inner.config.describer.engine().gateway;
-        report.problems.extend(gateway.iter().flat_map(GatewayStatus::findings));
-        report.problems.extend(member.gateway().readiness_problem());
-        match proxy {
-            Ok(advice) => report.advice.extend(advice.into_iter().chain(bypasses)),
-            Err(problem) => report.problems.push(problem),
-        }
-        let backup_failure = member.backup_failure.borrow().clone();
-        report.problems.extend(backup_failure.map(|error| format!("scheduled backup failed: {error}")));
-        for Shortfall { is_critical, message } in member.image_shortfalls.borrow().iter().cloned() {
-            if is_critical { &mut report.problems } else { &mut report.advice }.push(message);
-        }
-        match dns_limited {
-            Some(tasks) => report.problems.extend(tasks.iter().map(ToString::to_string)),
-            None => report.advice.push("cannot check DNS limits: the DNS server does not respond".to_owned()),
-        }
-        if engine.is_some_and(|info| info["LiveRestoreEnabled"] == false) {
-            report.advice.push(
-                "tasks on this node stop when Docker restarts: set \"live-restore\": true in daemon.json"
-                    .to_owned(),
-            );
-        }
-        Ok(report)
+    async fn report(&self, depth: Depth) -> Result<NodeReport, ApiError> {
+        Ok(Daemon::report(self, depth).await?)
+    }
+
+    fn monitor(&self) -> &Monitor {
+        &self.inner.monitor
     }
 
     async fn paths(&self) -> Result<Vec<PeerPath>, ApiError> {
-        let (vxlan, encryption) = (self.dataplane()?.paths(), self.member()?.encryption());
-        let sessions = tokio::time::timeout(SESSIONS_TIMEOUT, encryption.sessions()).await;
+        let (vxlan, sessions) = (self.dataplane()?.paths(), self.sessions().await?);
         let sessions = sessions.map_err(|error| DaemonError::part("encryption server", &error))?;
-        Ok(paths::describe(encryption_stage(self), &vxlan.borrow(), &sessions))
+        Ok(paths::describe(self.encryption_stage(), &vxlan.borrow(), &sessions))
     }
 
     async fn counters(&self) -> Result<Counters, ApiError> {
@@ -321,11 +278,6 @@ impl ObserveBackend for Daemon {
 /// Returns the cluster store, or `None` if this node is not an active manager.
 fn store(daemon: &Daemon) -> Option<Store> {
     Daemon::manager(daemon).ok().map(|raft| raft.store())
-}
-
-/// Returns the stage of cluster-wide encryption that this node has applied.
-fn encryption_stage(daemon: &Daemon) -> Stage {
-    daemon.inner.config.describer.engine().encryption_stage.unwrap_or_default()
 }
 
 fn dataplane_error(error: &dyn std::error::Error) -> ApiError {

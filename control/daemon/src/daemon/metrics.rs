@@ -48,6 +48,7 @@ impl Daemon {
             reached_limits: [limits::recent(), dns_limited.unwrap_or_default()].concat(),
             raft,
             cluster: None,
+            check: None,
         }
     }
 

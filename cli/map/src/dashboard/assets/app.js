@@ -1,4 +1,4 @@
-// Keeps the page's live regions up to date, and handles the search field, the theme and the keyboard.
+// Keeps the page's live regions up to date, and handles the search field, the filters, the theme and the keyboard.
 // The server generates all HTML and escapes every value in it.
 "use strict";
 
@@ -54,7 +54,9 @@ function follow(region) {
     clearTimeout(timer);
     if (!document.hidden) {
       const since = document.getElementById("period").value;
-      const response = await fetch(`${region.dataset.source}&since=${since}&width=${region.clientWidth}`).catch(() => null);
+      const filters = [...document.querySelectorAll(".filter")].map((it) => `&${it.name}=${encodeURIComponent(it.value)}`);
+      const url = `${region.dataset.source}&since=${since}&width=${region.clientWidth}${filters.join("")}`;
+      const response = await fetch(url).catch(() => null);
       const html = response?.ok ? await response.text().catch(() => null) : null;
       if (own !== latest) return;
       document.getElementById("offline").hidden = html !== null;
@@ -84,7 +86,7 @@ function moveFocus(step) {
 
 function onKey(event) {
   const search = document.getElementById("search");
-  if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches("select")) return;
+  if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches("select, .filter")) return;
   const inSearch = {
     Escape: () => {
       search.value = "";
@@ -99,6 +101,7 @@ function onKey(event) {
   const elsewhere = {
     "/": () => (search ? search.focus() : location.assign("./#search")),
     m: () => location.assign("./"),
+    f: () => location.assign("flows"),
     n: () => location.assign("nodes"),
     t: switchTheme,
     j: () => moveFocus(1),
@@ -121,6 +124,13 @@ document.addEventListener("DOMContentLoaded", () => {
     sessionStorage.setItem("period", period.value);
     refreshAll();
   });
+  let typing;
+  for (const filter of document.querySelectorAll(".filter")) {
+    filter.addEventListener("input", () => {
+      clearTimeout(typing);
+      typing = setTimeout(refreshAll, 400);
+    });
+  }
   document.addEventListener("visibilitychange", refreshAll);
   document.addEventListener("keydown", onKey);
   document.getElementById("theme").addEventListener("click", switchTheme);

@@ -18,6 +18,8 @@ use crate::error::ApiError;
 pub enum NodeError {
     #[error("the node is down")]
     Down,
+    #[error("its meshd is not connected to the leader")]
+    NotConnected,
     #[error("the node did not respond within {} s", limit.as_secs())]
     TimedOut { limit: Duration },
     #[error("the node sent an invalid response")]

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use axum::Json as JsonResponse;
 use axum::extract::State;
-use mesh_api::mesh::{Diagnostics, DnsLookup, PathRoute};
+use mesh_api::mesh::{DnsLookup, PathRoute};
 use mesh_api::policy::ConnectionCheck;
 use mesh_core::id::NodeId;
 use mesh_core::object::{Task, TaskState};
@@ -344,8 +344,8 @@ impl Explainer<'_> {
             self.pass("path", format!("all backends run on {here}"));
             return Ok(());
         }
-        let response = self.client(Some(from))?.diagnostics(DiagnosticsRequest {}).await;
-        let mut report: Diagnostics = decode(response.map_err(ApiError::from)?.get_ref())?;
+        let response = self.client(Some(from))?.diagnostics(DiagnosticsRequest::default()).await;
+        let mut report: mesh_problems::NodeReport = decode(response.map_err(ApiError::from)?.get_ref())?;
         let (directory, mut notes, mut remaining) =
             (Directory::of(self.store), BTreeSet::new(), backends.len());
         for backend in remote {

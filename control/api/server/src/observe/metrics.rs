@@ -48,7 +48,7 @@ pub async fn serve(
 async fn text(cluster: &dyn ClusterBackend, backend: &dyn ObserveBackend) -> String {
     let store = cluster.manager().ok().map(|replicated| replicated.store());
     let cluster = store.map(|store| ClusterMetrics::new(&store, |service| missing_tasks(service, &store)));
-    Metrics { cluster, ..backend.metrics().await }.into_text()
+    Metrics { cluster, check: backend.monitor().last_check(), ..backend.metrics().await }.into_text()
 }
 
 /// Returns the number of desired tasks of `service` that are neither running nor finished. Returns 0

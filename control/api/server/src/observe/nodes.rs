@@ -1,4 +1,4 @@
-//! The trait through which the leader queries nodes for network flows and diagnostics.
+//! The trait through which the leader queries nodes for network flows.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use mesh_api::mesh::Flow;
 use mesh_core::id::NodeId;
 use mesh_core::store::Store;
 use mesh_manager::node_clients::{NodeClients, RESPONSE_TIMEOUT};
-use mesh_rpc::proto::{DiagnosticsRequest, FlowsRequest};
+use mesh_rpc::proto::FlowsRequest;
 
 use super::ObserveApi;
 use super::flows::cluster::FLOW_MAX;
@@ -34,13 +34,6 @@ pub trait Cluster: Send + Sync + 'static {
         node: NodeId,
         request: FlowsRequest,
     ) -> impl Future<Output = Result<Flows, NodeError>> + Send;
-
-    /// Returns a node's diagnostics as JSON. Fails if they are larger than `limit` bytes.
-    fn diagnostics(
-        &self,
-        node: NodeId,
-        limit: usize,
-    ) -> impl Future<Output = Result<Vec<u8>, NodeError>> + Send;
 }
 
 /// The cluster store and a gRPC client for each node. The leader uses them to query other nodes.
@@ -71,10 +64,5 @@ impl Cluster for Nodes {
         let mut client = self.clients.client(node, RESPONSE_TIMEOUT).max_decoding_message_size(FLOW_MAX);
         let flows = client.flows(request).await.map_err(NodeError::Call)?.into_inner();
         Ok(flows.map_ok(wire::decode_flow).map_err(|_| NodeError::ConnectionLost).boxed())
-    }
-
-    async fn diagnostics(&self, node: NodeId, limit: usize) -> Result<Vec<u8>, NodeError> {
-        let mut client = self.clients.client(node, RESPONSE_TIMEOUT).max_decoding_message_size(limit);
-        Ok(client.diagnostics(DiagnosticsRequest {}).await.map_err(NodeError::Call)?.into_inner().json)
     }
 }

@@ -27,8 +27,8 @@ use crate::docker::objects::{nodes, secrets_and_configs, services, stack_images,
 use crate::docker::standalone::{attach, handlers as standalone};
 use crate::docker::{disk_usage, events, images, networks, prune, registries, system, unsupported, volumes};
 use crate::observe::{
-    capture, diagnostics, dns, explain, flows, metrics, paths, policy, rollout, routes, status, traffic,
-    usage, watch,
+    capture, diagnostics, dns, explain, flows, metrics, notifications, paths, policy, rollout, routes,
+    status, traffic, usage, watch,
 };
 
 const GET: Method = Method::GET;
@@ -178,13 +178,19 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/mesh/v1/counters", status::counters, ThisNode).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/flows", flows::of_node, ThisNode).endless(FOLLOW).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/paths", paths::list, ThisNode).open_to(Viewer).verbatim(),
-    Route::new(GET, "/mesh/v1/diagnostics", diagnostics::of_node, ThisNode),
+    Route::new(GET, "/mesh/v1/status", diagnostics::node_status, ThisNode),
+    Route::new(GET, "/mesh/v1/diagnostics", diagnostics::node_diagnostics, ThisNode),
     Route::new(GET, "/mesh/v1/dns", dns::of_node, ThisNode),
     Route::new(GET, "/mesh/v1/dns/questions", dns::dns_queries, ThisNode).endless(Always),
     Route::new(GET, "/mesh/v1/cluster/flows", flows::of_cluster, Leader).endless(FOLLOW).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/requests", flows::requests_of_node, ThisNode).endless(Always),
     Route::new(GET, "/mesh/v1/cluster/requests", flows::requests_of_cluster, Leader).endless(Always),
-    Route::new(GET, "/mesh/v1/cluster/diagnostics", diagnostics::of_cluster, Leader).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/cluster/status", diagnostics::cluster_status, Leader).open_to(Viewer),
+    Route::new(GET, "/mesh/v1/cluster/diagnostics", diagnostics::cluster_diagnostics, Leader).open_to(Viewer),
+    Route::new(GET, "/mesh/v1/notifications", notifications::list, Leader),
+    Route::new(POST, "/mesh/v1/notifications/{kind}", notifications::set, Leader),
+    Route::new(DELETE, "/mesh/v1/notifications/{kind}", notifications::remove, Leader),
+    Route::new(POST, "/mesh/v1/notifications/{kind}/test", notifications::test, Leader),
     Route::new(GET, "/mesh/v1/policy", policy::list, Leader).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/routes", routes::list, Leader).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/explain", explain::explain, Leader).open_to(Viewer).verbatim(),

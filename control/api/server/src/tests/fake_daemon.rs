@@ -38,6 +38,7 @@ use crate::cluster::store::{ReplicatedStore, StoreEvent};
 use crate::docker::engine::Engine;
 use crate::docker::events::EventHistory;
 use crate::http::Credential;
+use crate::observe::monitor::Monitor;
 use crate::routing::remote_api::RemoteRouters;
 use crate::routing::router;
 use crate::routing::state::Api;
@@ -52,6 +53,7 @@ pub struct FakeDaemon {
     /// The directory for images and volumes.
     pub data_dir: TempDir,
     events: EventHistory,
+    monitor: Monitor,
     parts: Parts,
     runtime: Arc<dyn Runtime>,
     engine: Engine,
@@ -268,6 +270,7 @@ impl Client {
             engine: Engine::at(dir.join("docker.sock")),
             runtime: Arc::new(parts.runtime.clone()),
             events: EventHistory::record(replicated.clone()),
+            monitor: Monitor::default(),
             data_dir,
             parts,
         });

@@ -25,7 +25,6 @@ async fn manager_metrics_contain_number_of_missing_tasks_but_no_secrets() {
     );
     let Value::String(text) = client.get("/metrics").await else { panic!("expected a plain text body") };
     assert!(text.contains("\nmesh_service_missing_tasks{service=\"web\"} 3\n"), "{text}");
-    assert!(text.contains("\nmesh_cluster_degraded_services 1\n"), "{text}");
     assert!(!text.contains("hunter2") && !text.contains("aHVudGVyMg"), "{text}");
 }
 

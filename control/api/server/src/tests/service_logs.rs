@@ -64,7 +64,7 @@ async fn manager(streams: &'static [(&'static str, End)]) -> (Client, Task) {
         // worker's log streams.
         drop(worker);
     });
-    while nodes.client(node, RESPONSE_TIMEOUT).diagnostics(DiagnosticsRequest {}).await.is_err() {
+    while nodes.client(node, RESPONSE_TIMEOUT).diagnostics(DiagnosticsRequest::default()).await.is_err() {
         tokio::task::yield_now().await;
     }
     let client = Client::with_parts(Membership::Manager, Parts { nodes: Some(nodes), ..Parts::default() });

@@ -55,6 +55,15 @@ impl PeerPath {
         if self.peer.is_empty() { &self.address } else { &self.peer }
     }
 
+    /// Names the peer and its address. A number from 240.0.0.0/8 is internal, and appears only if the name is unknown.
+    pub fn describe_peer(&self) -> String {
+        if self.peer.is_empty() || self.address.starts_with("240.") {
+            self.peer_name().to_owned()
+        } else {
+            format!("{} ({})", self.peer, self.address)
+        }
+    }
+
     /// Describes the route, such as `relayed via n1`.
     pub fn route_text(&self) -> String {
         match self.route {
@@ -78,5 +87,18 @@ impl PeerPath {
             (Some(false), None) => "no",
             (None, _) => "unknown",
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn assigned_number_is_shown_only_without_name() {
+        let shown = |name: &str| {
+            PeerPath { peer: name.into(), address: "240.0.0.1".into(), ..PeerPath::default() }.describe_peer()
+        };
+        assert_eq!([shown("n2"), shown("")], ["n2", "240.0.0.1"]);
     }
 }

@@ -123,10 +123,6 @@ impl Cluster for OneNode {
     async fn flows(&self, _: NodeId, _: FlowsRequest) -> Result<Flows, NodeError> {
         (self.respond)()
     }
-
-    async fn diagnostics(&self, _: NodeId, _: usize) -> Result<Vec<u8>, NodeError> {
-        Err(NodeError::ConnectionLost)
-    }
 }
 
 fn endless(service: &str) -> Flows {

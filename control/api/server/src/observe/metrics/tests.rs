@@ -5,6 +5,7 @@ mod reference;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mesh_api::status;
 use mesh_core::certificates::{Problem, State, Status};
 use mesh_core::id::{ClusterId, NodeId};
 use mesh_core::object::TaskState;
@@ -17,6 +18,7 @@ use mesh_traffic::{Counts, Edge, GrpcStatus, Party};
 use prometheus_client::metrics::histogram::Histogram;
 
 use super::{ClusterMetrics, Metrics, NodeMetrics, RaftMetrics};
+use crate::observe::monitor::Check;
 
 /// A parsed metric family.
 #[derive(Debug, Default)]
@@ -117,7 +119,6 @@ fn full_metrics() -> Metrics {
         raft: Some(RaftMetrics { status: RaftStatus { term: 4, ..RaftStatus::default() }, commit_latency }),
         cluster: Some(ClusterMetrics {
             jobs: [("backup".to_owned(), mesh_core::object::ScheduleStatus::default())].into(),
-            blocked_volumes: vec![("data".to_owned(), "missing")],
             certificates: vec![(
                 "shop.test".to_owned(),
                 Status {
@@ -138,6 +139,10 @@ fn full_metrics() -> Metrics {
             count: 3,
         }],
         gateway_policy: Vec::new(),
+        check: Some(Check {
+            at: cluster.now,
+            problems: vec![status::Problem::default().of(status::SubjectKind::Node.named("n\"1"))],
+        }),
         edges: [(80, [0, 7, 0, 0, 1]), (443, [0; 5])]
             .map(|(port, responses)| {
                 let (caller, target) = (Party::Outside, Party::Service("web".to_owned()));
@@ -181,6 +186,7 @@ fn output_follows_prometheus_text_format() {
         (r#"mesh_method_grpc_calls_total{target="web",method="x",status="INTERNAL"}"#, 3.0),
         (r#"mesh_task_retries_total{target="web",task="x"}"#, 2.0),
         ("mesh_raft_term", 4.0),
+        (r#"mesh_problem{problem="unknown",subject="node n1",severity="warning"}"#, 1.0),
         ("swarm_manager_nodes{state=\"ready\"}", 2.0),
         ("mesh_cluster_tasks{state=\"running\"}", 3.0),
         ("mesh_service_missing_tasks{service=\"web\"}", 1.0),
@@ -206,8 +212,4 @@ fn metric_for_missing_tasks_is_limited_to_100_services() {
     let cluster = ClusterMetrics { missing_tasks, ..ClusterMetrics::default() };
     let families = read(&Metrics { cluster: Some(cluster), ..Metrics::default() }.into_text());
     assert_eq!(families["mesh_service_missing_tasks"].samples.len(), 100);
-    assert!(
-        (families["mesh_cluster_degraded_services"].samples["mesh_cluster_degraded_services"] - 1000.0).abs()
-            < 1.0
-    );
 }

@@ -5,6 +5,7 @@ mod edges;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use mesh_api::status::Problem;
 use mesh_core::engine_info::GatewayStatus;
 use mesh_core::object::{ScheduleStatus, TaskState};
 use mesh_core::time::Timestamp;
@@ -22,6 +23,7 @@ use prometheus_client::registry::Registry;
 
 use super::process::ProcessMetrics;
 use super::values::{ClusterMetrics, Metrics, NodeMetrics, RaftMetrics};
+use crate::observe::monitor::Check;
 
 /// Maximum number of services that get a series in the `mesh_service_missing_tasks` metric.
 const LISTED_SERVICES_MAX: usize = 100;
@@ -58,6 +60,9 @@ impl Collector for Metrics {
         write_reached_limits(to, &self.reached_limits)?;
         if let Some(raft) = &self.raft {
             write_raft(to, raft)?;
+        }
+        if let Some(check) = &self.check {
+            write_problems(to, check)?;
         }
         self.cluster.as_ref().map_or(Ok(()), |cluster| write_cluster(to, cluster))
     }
@@ -179,10 +184,6 @@ fn write_node(to: &mut Families<'_>, node: &NodeMetrics) -> fmt::Result {
         let help =
             "Whether the gateway has the current routes. Only nodes that should run the gateway report it.";
         to.flag("mesh_gateway_up", help, matches!(status, GatewayStatus::Serving { .. }))?;
-    }
-    if let Some(GatewayStatus::Serving { problems }) = &node.gateway {
-        let help = "Whether the gateway has a disabled route or an unusable certificate.";
-        to.flag("mesh_gateway_degraded", help, !problems.is_empty())?;
     }
     if let Some((is_up, failures)) = node.request_proxy {
         let help =
@@ -311,14 +312,6 @@ fn write_cluster(to: &mut Families<'_>, cluster: &ClusterMetrics) -> fmt::Result
         "Number of tasks in the cluster by state, including ended tasks that the managers still retain.";
     let states = by_state(&cluster.tasks, TaskState::New, TaskState::Orphaned);
     to.each("mesh_cluster_tasks", help, "state", ConstGauge::new, states)?;
-    let degraded = ConstGauge::new(cluster.missing_tasks.len() as u64);
-    let help = "Number of services with fewer running tasks than desired.";
-    to.one("mesh_cluster_degraded_services", help, &degraded)?;
-    let help = "Is 1 for a volume that services mount but on which no task may start. Reported for at most 100 volumes.";
-    let blocked = cluster.blocked_volumes.iter().take(LISTED_SERVICES_MAX);
-    let blocked =
-        blocked.map(|(name, cause)| ([("volume", name.as_str()), ("cause", *cause)], ConstGauge::new(1_u64)));
-    to.family("mesh_volume_blocked", help, blocked)?;
     let missing = cluster.missing_tasks.iter().take(LISTED_SERVICES_MAX);
     let help = "Number of a service's desired tasks that are not running. Reported for at most 100 services.";
     let missing = missing.map(|(service, count)| (service.as_str(), *count));
@@ -333,13 +326,28 @@ fn write_certificates(to: &mut Families<'_>, cluster: &ClusterMetrics) -> fmt::R
     let help = "Unix time at which the certificate of an HTTPS route expires. Reported for the 100 most urgent hosts.";
     let times =
         listed().map(|(host, it)| (host, it.not_after.unwrap_or_default().since(Timestamp::ZERO).as_secs()));
-    to.each("mesh_certificate_expiry_timestamp_seconds", help, "host", ConstGauge::new, times)?;
-    let help =
-        "Is 1 for a host whose certificate cannot be obtained or renewed. Reported for at most 100 hosts.";
-    let problems = listed().filter_map(|(host, it)| {
-        Some(([("host", host), ("remedy", it.problem.as_ref()?.remedy)], ConstGauge::new(1_u64)))
-    });
-    to.family("mesh_certificate_problem", help, problems)
+    to.each("mesh_certificate_expiry_timestamp_seconds", help, "host", ConstGauge::new, times)
+}
+
+fn write_problems(to: &mut Families<'_>, Check { at, problems }: &Check) -> fmt::Result {
+    let help = "Unix time of the leader's last check for problems. Only the leader reports it.";
+    to.one(
+        "mesh_problems_checked_timestamp_seconds",
+        help,
+        &ConstGauge::new(at.since(Timestamp::ZERO).as_secs()),
+    )?;
+    let help = "Is 1 for each problem that `meshctl status` lists. Only the leader reports it, for the 100 most severe.";
+    let sample = |problem: &Problem| {
+        // The encoder does not escape label values.
+        let subject = problem.subject.to_string().replace(['"', '\\'], "");
+        let labels = [
+            ("problem", problem.kind.to_string()),
+            ("subject", subject),
+            ("severity", problem.severity.to_string()),
+        ];
+        (labels, ConstGauge::new(1_u64))
+    };
+    to.family("mesh_problem", help, problems.iter().take(LISTED_SERVICES_MAX).map(sample))
 }
 
 fn write_jobs(to: &mut Families<'_>, jobs: &BTreeMap<String, ScheduleStatus>) -> fmt::Result {

@@ -13,6 +13,8 @@ use mesh_process::limits::ReachedLimit;
 use mesh_raft::RaftStatus;
 use prometheus_client::metrics::histogram::Histogram;
 
+use crate::observe::monitor::Check;
+
 /// All metrics of a node. Sections that do not apply to the node are `None` or empty.
 #[derive(Debug, Default)]
 pub struct Metrics {
@@ -33,6 +35,8 @@ pub struct Metrics {
     pub raft: Option<RaftMetrics>,
     /// The cluster-wide metrics, if the node is a manager.
     pub cluster: Option<ClusterMetrics>,
+    /// The last check for problems, if the node is the leader.
+    pub check: Option<Check>,
 }
 
 /// The metrics that every node has.
@@ -82,8 +86,6 @@ pub struct ClusterMetrics {
     /// Number of missing tasks by service name, relative to the service's desired task count. Services with no missing
     /// tasks are omitted.
     pub missing_tasks: BTreeMap<String, u64>,
-    /// The name of each volume on which no task may start, and the cause.
-    pub blocked_volumes: Vec<(String, &'static str)>,
     /// The state of each scheduled job, by service name.
     pub jobs: BTreeMap<String, ScheduleStatus>,
     /// The HTTPS certificates in use, by host. Those with a problem come first, and then the earliest to expire.
@@ -108,15 +110,11 @@ impl ClusterMetrics {
             *tasks.entry(task.status.state).or_default() += 1;
         }
         let missing = store.services().map(|service| (service.spec.name.to_string(), missing_tasks(service)));
-        let blocked = store.blocked_volumes().into_iter();
         let used = statuses(store, mesh_rpc::clock::now()).filter(|(_, it)| it.state != State::Unused);
         let mut certificates: Vec<_> = used.map(|(host, status)| (host.to_string(), status)).collect();
         certificates.sort_by_key(|(_, it)| (it.problem.is_none(), it.not_after));
         Self {
             certificates,
-            blocked_volumes: blocked
-                .filter_map(|(name, cause)| Some((name.to_owned(), cause.name()?)))
-                .collect(),
             jobs: store
                 .services()
                 .filter_map(|it| Some((it.spec.name.to_string(), *it.schedule.clone()?)))

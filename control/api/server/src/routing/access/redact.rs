@@ -37,6 +37,10 @@ const PUBLIC_KEYS: &[&str] = &[
     "State", "Status", "DesiredState", "Message", "Health", "Availability", "Reachability", "LocalNodeState",
     "Warnings", "CanaryAnalysis", "Reason", "Service", "TaskID", "SkipReason", "Cause", "Progress", "Notes", "Label",
     "Waiting",
+    // Problems and the paths between nodes.
+    "Severity", "Since", "Next", "Leader", "Address", "Peer", "PeerID", "Route", "Endpoint", "Relay", "Problems",
+    // The certificates of routes.
+    "Host", "Issuer", "ExpiresAt", "NextAttemptAt", "Remedy", "Note",
     // Revisions.
     "Commit", "Images", "SecretNames", "ConfigNames",
     // Images.

@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use mesh_agent::host::image_gc::FetchedImages;
 use mesh_api::engine::system::MapUsage;
-use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, Vip};
+use mesh_api::mesh::{Counters, DnsQueryRecord, Flow, Vip};
 use mesh_core::id::{ClusterId, NodeId, TaskId};
 use mesh_core::object::{Health, NodeDescription};
 use mesh_core::spec::Role;
@@ -22,6 +22,7 @@ use mesh_identity::{LockError, UnlockKey};
 use mesh_manager::convergence::ConvergenceStatus;
 use mesh_manager::forward::LeaderClient;
 use mesh_manager::node_clients::NodeClients;
+use mesh_problems::NodeReport;
 use mesh_raft::{ForcedCluster, LogPosition};
 use mesh_rpc::proto::AttachRequest;
 use mesh_runtime::Runtime;
@@ -42,8 +43,10 @@ use crate::docker::events::EventHistory;
 use crate::docker::standalone::StandaloneContainers;
 use crate::error::ApiError;
 use crate::observe::ObserveBackend;
+use crate::observe::diagnostics::Depth;
 use crate::observe::flows::query::FlowQuery;
 use crate::observe::metrics::{Metrics, NodeMetrics};
+use crate::observe::monitor::Monitor;
 
 #[async_trait]
 impl ClusterBackend for FakeDaemon {
@@ -254,8 +257,12 @@ impl ObserveBackend for FakeDaemon {
         Ok(items.chain(futures_util::stream::pending()).boxed())
     }
 
-    async fn diagnostics(&self) -> Result<Diagnostics, ApiError> {
-        Ok(Diagnostics::default())
+    async fn report(&self, _: Depth) -> Result<NodeReport, ApiError> {
+        Ok(NodeReport::default())
+    }
+
+    fn monitor(&self) -> &Monitor {
+        &self.monitor
     }
 
     async fn paths(&self) -> Result<Vec<mesh_api::mesh::PeerPath>, ApiError> {

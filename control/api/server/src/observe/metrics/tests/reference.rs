@@ -29,10 +29,6 @@ const LABELS: [(&str, &str); 31] = [
         "The service that opened the connections, a route such as `shop.example.com/`, `(outside)` or `(container)`.",
     ),
     (
-        "cause",
-        "`missing`, `diverged`, `unreachable`, `unverified` or `failed`. See [Blocked volumes](../operations/volumes.md#blocked-volumes).",
-    ),
-    (
         "class",
         "The status class, from `1xx` to `5xx`, or `none` if the target closed the connection without a response.",
     ),
@@ -51,9 +47,9 @@ const LABELS: [(&str, &str); 31] = [
         "port",
         "The target's own port. It is 0 for `(other)`, and for a DNS name that the caller may not resolve.",
     ),
+    ("problem", "The [kind of a problem](problems.md), such as `node-down`."),
     ("protocol", "`tcp` or `udp`."),
     ("reason", "A [drop reason](drop-reasons.md#drop-reasons)."),
-    ("remedy", "The action that fixes a certificate. `meshctl certificate ls` also shows the error."),
     (
         "resource",
         "A [shared resource](../concepts/shared-resources.md), such as `connection-table` or `dns`.",
@@ -63,8 +59,10 @@ const LABELS: [(&str, &str); 31] = [
         "`opened`, `refused`, `unanswered`, `denied` or `held`. See [Service map](../guides/service-map.md#what-is-counted).",
     ),
     ("service", "The name of a service. A service has no sample while its value is zero."),
+    ("severity", "`critical`, `warning` or `advice`."),
     ("state", "The state of a task or a node."),
     ("status", "A gRPC status, such as `OK` or `UNAVAILABLE`."),
+    ("subject", "The object that has a problem, such as `node n2` or `service shop_db`."),
     ("swarm_id", "The ID of the cluster."),
     (
         "table",
@@ -77,7 +75,6 @@ const LABELS: [(&str, &str); 31] = [
     ),
     ("task", "A task that has received proxied requests from this node in the last 5 minutes."),
     ("version", "The version of meshd."),
-    ("volume", "The name of a volume."),
 ];
 
 /// The label whose possible values differ between metrics. The reference page therefore lists its values with each
@@ -108,7 +105,7 @@ fn metrics_reference_page_is_current() {
         ),
         (
             "## Dataplane and DNS metrics\n\nEvery node that is in a cluster exports these.",
-            Metrics { raft: None, cluster: None, ..full_metrics() },
+            Metrics { raft: None, cluster: None, check: None, ..full_metrics() },
         ),
         (
             "## Manager metrics\n\nEvery manager exports these, from its own copy of the cluster state.",

@@ -1,0 +1,110 @@
+//! The `meshctl notify` commands, which set the URLs that receive notifications.
+
+use clap::{Subcommand, ValueEnum};
+use mesh_api::status::{Receiver, ReceiverRequest};
+use serde_json::Value;
+
+use crate::client::Client;
+use crate::error::CliError;
+use crate::output::Output;
+use crate::output::list::{ListArgs, Listing, Row};
+use crate::prompt::read_secret;
+
+const NOTIFICATIONS: &str = "/mesh/v1/notifications";
+
+/// Subcommands of `meshctl notify`.
+#[derive(Debug, Subcommand)]
+pub enum Verb {
+    /// Read a URL from standard input, send a test to it, and store it
+    #[command(
+        after_help = "The URL is a secret, so it cannot be an argument. It is stored only if the test succeeds.\n\n\
+             Examples:\n  meshctl notify set webhook\n  meshctl notify set heartbeat < heartbeat-url.txt"
+    )]
+    Set {
+        /// The purpose of the URL
+        kind: Kind,
+        #[arg(hide = true)]
+        url: Option<String>,
+    },
+    /// List the URLs' hosts, and the errors of the last requests
+    #[command(visible_alias = "list", after_help = "Examples:\n  meshctl notify ls")]
+    Ls {
+        /// Format output as 'table', 'table TEMPLATE' or 'json', or using a Go template, such as '{{.Host}}'
+        #[arg(long, value_name = "FORMAT")]
+        format: Option<String>,
+    },
+    /// Send a test to a stored URL
+    #[command(after_help = "Examples:\n  meshctl notify test webhook")]
+    Test {
+        /// The purpose of the URL
+        kind: Kind,
+    },
+    /// Remove a stored URL
+    #[command(visible_alias = "remove", after_help = "Examples:\n  meshctl notify rm heartbeat")]
+    Rm {
+        /// The purpose of the URL
+        kind: Kind,
+    },
+}
+
+/// The purpose of a URL.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub enum Kind {
+    /// Receives a message for the start and the end of each problem, as Slack, Discord and ntfy accept it
+    Webhook,
+    /// Is requested every minute, so that another service notices if the whole cluster is down
+    Heartbeat,
+}
+
+impl Kind {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Webhook => "webhook",
+            Self::Heartbeat => "heartbeat",
+        }
+    }
+
+    fn path(self) -> String {
+        format!("{NOTIFICATIONS}/{}", self.name())
+    }
+}
+
+const FIELDS: &[(&str, &str)] = &[("Kind", "KIND"), ("Host", "HOST"), ("Error", "ERROR")];
+const COLUMNS: &[&str] = &["Kind", "Host", "Error"];
+
+/// Runs a `meshctl notify` command.
+pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    match verb {
+        Verb::Set { kind, url: Some(_) } => Err(CliError::Usage(format!(
+            "the URL is a secret, and other users can see arguments; run `meshctl notify set {}` and paste the URL, or \
+             pipe it in",
+            kind.name()
+        ))),
+        Verb::Set { kind, url: None } => {
+            let url = read_secret("URL: ", output)?;
+            client.http().post::<Value>(&kind.path(), &ReceiverRequest { url }).await?;
+            Ok(output.line(match kind {
+                Kind::Webhook => {
+                    "The webhook has accepted a test message, and will receive the cluster's problems."
+                }
+                Kind::Heartbeat => {
+                    "The URL has accepted a test request, and the leader will request it every minute."
+                }
+            })?)
+        }
+        Verb::Ls { format } => {
+            let all: Vec<Receiver> = client.http().get(NOTIFICATIONS).await?;
+            let rows = all.into_iter().map(|it| Row::new(FIELDS, [it.kind, it.host, it.error])).collect();
+            Listing { fields: FIELDS, columns: COLUMNS, rows }
+                .show(&ListArgs { format, ..ListArgs::default() }, output)
+        }
+        Verb::Test { kind } => {
+            client.http().post::<Value>(&format!("{}/test", kind.path()), &Value::Null).await?;
+            Ok(output.line(&format!("The {} has accepted the test.", kind.name()))?)
+        }
+        Verb::Rm { kind } => {
+            client.http().delete::<Value>(&kind.path()).await?;
+            Ok(output.line(kind.name())?)
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! Finds the edges of the service map whose requests or connections fail.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_api::status::Severity::{Advice, Critical, Warning};
+use mesh_api::status::{Problem, ProblemKind as Kind, Subject, SubjectKind};
+use mesh_core::store::Store;
+use mesh_traffic::{Edge, EdgeReport, History, MINUTE_SECS, Party};
+use serde::{Deserialize, Serialize};
+
+use crate::finding::Finding;
+use crate::{Facts, nodes};
+
+/// Length of the period that shows whether an edge is still failing, in seconds.
+const RECENT_SECS: u64 = 10;
+/// Minimum number of failures within a minute. Fewer occur whenever a pool finds that its connections are closed.
+const FAILURES_MIN: u64 = 3;
+/// An edge is failing if at least one in this many attempts fails.
+const FAILING_ONE_IN: u64 = 20;
+
+/// The attempts on one edge, as one node has counted them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EdgeOutcomes {
+    pub edge: Edge,
+    /// The attempts of the last minute.
+    pub minute: Outcomes,
+    /// The attempts of the last [`RECENT_SECS`].
+    pub recent: Outcomes,
+}
+
+/// Numbers of requests, or of connection attempts if the protocol is not HTTP.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outcomes {
+    pub succeeded: u64,
+    /// The responses with a 5xx status.
+    pub server_errors: u64,
+    pub refused: u64,
+    pub unanswered: u64,
+    pub denied: u64,
+}
+
+/// Returns the outcomes of each edge in `history` that had attempts in the minute before `now`, in Unix seconds.
+pub fn outcomes(history: &History, now: u64) -> Vec<EdgeOutcomes> {
+    let period = |seconds| {
+        let edges = history.report(now, Some(seconds), |_| true).edges.into_iter();
+        edges.map(|report| (Outcomes::of(&report), report.edge))
+    };
+    let recent: BTreeMap<_, _> = period(RECENT_SECS).map(|(outcomes, edge)| (edge, outcomes)).collect();
+    let active = period(MINUTE_SECS).filter(|(minute, _)| *minute != Outcomes::default());
+    active
+        .map(|(minute, edge)| EdgeOutcomes {
+            recent: recent.get(&edge).copied().unwrap_or_default(),
+            minute,
+            edge,
+        })
+        .collect()
+}
+
+impl Outcomes {
+    fn of(EdgeReport { edge, counts, is_http, .. }: &EdgeReport) -> Self {
+        let [responses @ .., server_errors] = counts.responses;
+        let responses = responses.into_iter().fold(0, u64::saturating_add);
+        // Anyone on the internet can be denied, or leave a handshake unfinished.
+        let own = |count| if matches!(edge.caller, Party::Outside | Party::Route(_)) { 0 } else { count };
+        // A client of a working server also gives up now and then, as with long polling.
+        let abandoned = if responses == 0 { counts.abandoned } else { 0 };
+        Self {
+            succeeded: if *is_http { responses } else { counts.opened },
+            server_errors,
+            refused: counts.refused,
+            unanswered: own(counts.unanswered).saturating_add(counts.aborted).saturating_add(abandoned),
+            denied: own(counts.denied),
+        }
+    }
+
+    fn add(&mut self, other: Self) {
+        self.succeeded = self.succeeded.saturating_add(other.succeeded);
+        self.server_errors = self.server_errors.saturating_add(other.server_errors);
+        self.refused = self.refused.saturating_add(other.refused);
+        self.unanswered = self.unanswered.saturating_add(other.unanswered);
+        self.denied = self.denied.saturating_add(other.denied);
+    }
+
+    fn failed(self) -> u64 {
+        self.server_errors.saturating_add(self.refused).saturating_add(self.unanswered)
+    }
+
+    fn total(self) -> u64 {
+        self.failed().saturating_add(self.succeeded)
+    }
+}
+
+impl EdgeOutcomes {
+    /// Returns whether the attempts that `failed` counts are frequent and continue. With little traffic, they count as
+    /// continuing until an attempt succeeds.
+    fn is_failing(&self, failed: fn(Outcomes) -> u64) -> bool {
+        let recent = failed(self.recent);
+        let continues = recent > 0 && recent.saturating_mul(FAILING_ONE_IN) >= self.recent.total();
+        failed(self.minute) >= FAILURES_MIN && (continues || self.minute.succeeded == 0)
+    }
+
+    fn subject(&self) -> Subject {
+        Subject::edge(&self.edge.caller, &self.edge.target, self.edge.port)
+    }
+
+    /// Returns the command that checks the edge's path step by step.
+    fn next_command(&self) -> String {
+        let Edge { caller, target, port, udp } = &self.edge;
+        match (caller, target.to_string().split(',').next()) {
+            (Party::Service(caller), Some(name)) if *port == 0 => {
+                format!("meshctl dns query --from {caller}.1 {name}")
+            }
+            (Party::Service(caller), Some(host)) => {
+                format!("meshctl explain {caller} {host}:{port}{}", if *udp { "/udp" } else { "" })
+            }
+            _ => "meshctl flow ls --since 5m".to_owned(),
+        }
+    }
+
+    fn denied(&self) -> Finding {
+        // Blocking an application's calls to the outside is a common purpose of a policy.
+        let severity = if self.edge.target.service().is_some() { Warning } else { Advice };
+        let cause = format!("network policy denied {} attempts in the last minute", self.minute.denied);
+        let problem =
+            Problem::new(Kind::ConnectionsDenied, severity, cause, self.next_command()).of(self.subject());
+        Finding { explains_others: severity > Advice, ..problem.into() }
+    }
+
+    /// Returns the finding for a failing edge. Its subject is the target, if that is a service.
+    fn failing(&self) -> Finding {
+        let (Edge { caller, target, port, .. }, minute) = (&self.edge, self.minute);
+        let kinds = [
+            ("status 5xx", minute.server_errors),
+            ("refused", minute.refused),
+            ("no response", minute.unanswered),
+        ];
+        let kinds: Vec<_> =
+            kinds.iter().filter(|it| it.1 > 0).map(|(name, count)| format!("{name}: {count}")).collect();
+        let share = format!("{} of {}", minute.failed(), minute.total());
+        let (subject, what) = match target {
+            Party::Service(name) => {
+                (SubjectKind::Service.named(name), format!("attempts from {caller} to port {port}"))
+            }
+            _ => (self.subject(), if *port == 0 { "DNS queries" } else { "attempts" }.to_owned()),
+        };
+        let cause = format!("{share} {what} failed in the last minute ({})", kinds.join(", "));
+        let next = match target {
+            Party::Service(name) if minute.server_errors > 0 => {
+                format!("meshctl service logs --tail 50 {name}")
+            }
+            _ => self.next_command(),
+        };
+        let now = if self.recent.total() > 0 { self.recent } else { minute };
+        let severity =
+            if target.service().is_some() && now.failed() >= now.succeeded { Critical } else { Warning };
+        Finding::cause(Problem::new(Kind::RequestsFailing, severity, cause, next).of(subject))
+    }
+}
+
+/// Adds up the nodes' counts. Omits the edges of removed services, and the targets that have no name.
+fn merged(facts: &Facts) -> Vec<EdgeOutcomes> {
+    let is_known = |party: &Party| match party {
+        Party::Service(name) => facts.store.service_by_name(name).is_some(),
+        Party::Task(_) | Party::Method(_) | Party::Other => false,
+        _ => party.is_valid(),
+    };
+    let mut edges = BTreeMap::<&Edge, EdgeOutcomes>::new();
+    for part in facts.reports.values().flatten().flat_map(|report| &report.edges) {
+        if is_known(&part.edge.caller) && is_known(&part.edge.target) {
+            let add = |sum: &mut EdgeOutcomes| {
+                sum.minute.add(part.minute);
+                sum.recent.add(part.recent);
+            };
+            edges.entry(&part.edge).and_modify(add).or_insert_with(|| part.clone());
+        }
+    }
+    edges.into_values().collect()
+}
+
+/// Returns the nodes that should run a task of `party`.
+fn nodes_of(store: &Store, party: &Party) -> BTreeSet<Subject> {
+    let service = party.service().and_then(|name| store.service_by_name(name));
+    let tasks = service.into_iter().flat_map(|it| store.service_tasks(it.id)).filter(|it| it.should_run());
+    tasks.filter_map(|task| Some(nodes::subject(store.node(task.node?)?))).collect()
+}
+
+/// Adds the findings about edges to `findings`. A service whose own calls fail names those calls as a possible cause.
+pub(crate) fn find(facts: &Facts, findings: &mut Vec<Finding>) {
+    let mut calls = BTreeMap::<Subject, Vec<Subject>>::new();
+    for it in merged(facts) {
+        let denied = it.is_failing(|it| it.denied).then(|| it.denied());
+        let failing = it.is_failing(Outcomes::failed).then(|| it.failing());
+        for mut finding in denied.into_iter().chain(failing) {
+            if let Some(caller) = it.edge.caller.service() {
+                calls
+                    .entry(SubjectKind::Service.named(caller))
+                    .or_default()
+                    .push(finding.problem.subject.clone());
+            }
+            if finding.problem.kind == Kind::RequestsFailing {
+                finding.causes.push(finding.problem.subject.clone());
+            }
+            findings.push(finding);
+        }
+    }
+    let is_symptom = |kind| matches!(kind, Kind::RequestsFailing | Kind::ServiceUnhealthy | Kind::JobFailed);
+    for finding in findings.iter_mut().filter(|it| is_symptom(it.problem.kind)) {
+        let Subject { kind, name } = finding.problem.subject.clone();
+        finding.causes.extend(calls.get(&finding.problem.subject).into_iter().flatten().cloned());
+        if finding.problem.kind == Kind::RequestsFailing && kind == SubjectKind::Service {
+            finding.causes.extend(nodes_of(&facts.store, &Party::Service(name)));
+        }
+    }
+}

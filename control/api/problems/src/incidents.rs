@@ -1,0 +1,205 @@
+//! Decides which problems have lasted, when they have ended, and what the webhook receives.
+//!
+//! The [`Incident`]s are in the store, so that a new leader continues with them. An incident is marked as reported only
+//! after the webhook has accepted it, so a change of the leader can repeat a message but cannot lose one.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::time::Duration;
+
+use mesh_api::human::human_duration;
+use mesh_api::status::{Problem, ProblemKind, Severity};
+use mesh_convert::time_text;
+use mesh_core::object::{Incident, Monitoring};
+use mesh_core::time::Timestamp;
+
+/// Time for which a problem must be present in every check before it becomes an incident. With a check every
+/// 10 seconds, that is four checks.
+pub const START_DELAY: Duration = Duration::from_secs(28);
+/// Time for which an incident's problem must be absent before the incident ends. That is three checks.
+pub const END_DELAY: Duration = Duration::from_secs(18);
+/// Maximum number of stored incidents.
+const INCIDENTS_MAX: usize = 100;
+/// Maximum number of consequences in an incident's text.
+const CONSEQUENCES_MAX: usize = 4;
+/// Maximum length of a message, in characters. Discord accepts 2,000.
+const MESSAGE_MAX: usize = 1800;
+
+/// One leader's memory of its checks.
+#[derive(Debug, Clone, Default)]
+pub struct Tracker {
+    /// The problems of the last check and their consequences, by key.
+    present: BTreeMap<String, Sighting>,
+    /// The first check that has not found an open incident's problem, by key.
+    absent_since: BTreeMap<String, Timestamp>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Sighting {
+    since: Timestamp,
+    /// The time since which the problem has been more than advice, and not the consequence of another.
+    unexplained_since: Option<Timestamp>,
+}
+
+fn key(problem: &Problem) -> String {
+    format!("{}: {}", problem.subject, problem.kind)
+}
+
+fn open<'a>(monitoring: &'a Monitoring, key: &str) -> Option<&'a Incident> {
+    monitoring.incidents.iter().find(|it| it.key == key && it.ended_at.is_none())
+}
+
+impl Tracker {
+    /// Sets the start time of each problem and consequence. A problem that no check has seen starts `now`.
+    pub fn date(&self, problems: &mut [Problem], monitoring: &Monitoring, now: Timestamp) {
+        let since = |problem: &Problem| {
+            let key = key(problem);
+            let seen = self.present.get(&key).map(|it| it.since);
+            let since = open(monitoring, &key).map(|it| it.started_at).or(seen).unwrap_or(now);
+            time_text(Timestamp(since.0 - since.0 % 1_000_000_000))
+        };
+        for problem in problems {
+            problem.since = since(problem);
+            problem.consequences.iter_mut().for_each(|it| it.since = since(it));
+        }
+    }
+
+    /// Records the `problems` that a check has found at `now`.
+    pub fn observe(&mut self, problems: &[Problem], monitoring: &Monitoring, now: Timestamp) {
+        let earlier = std::mem::take(&mut self.present);
+        for problem in problems {
+            for (index, it) in problem.with_consequences().enumerate() {
+                let key = key(it);
+                let before = earlier.get(&key);
+                let is_unexplained = index == 0 && it.severity > Severity::Advice;
+                let unexplained_since =
+                    is_unexplained.then(|| before.and_then(|it| it.unexplained_since).unwrap_or(now));
+                let since = before.map_or(now, |it| it.since);
+                self.present.entry(key).or_insert(Sighting { since, unexplained_since });
+            }
+        }
+        let earlier = std::mem::take(&mut self.absent_since);
+        for Incident { key, .. } in monitoring.incidents.iter().filter(|it| it.ended_at.is_none()) {
+            if !may_continue(key, problems) {
+                self.absent_since.insert(key.clone(), earlier.get(key).copied().unwrap_or(now));
+            }
+        }
+    }
+
+    /// Returns `monitoring` with the incidents that follow from `problems`, which [`Self::observe`] has recorded at `now`.
+    #[must_use]
+    pub fn advance(&self, problems: &[Problem], monitoring: &Monitoring, now: Timestamp) -> Monitoring {
+        let mut incidents = monitoring.incidents.clone();
+        for incident in incidents.iter_mut().filter(|it| it.ended_at.is_none()) {
+            incident.ended_at =
+                self.absent_since.get(&incident.key).copied().filter(|at| now.since(*at) >= END_DELAY);
+            incident.is_reported &= incident.ended_at.is_none();
+        }
+        incidents.retain(|it| it.ended_at.is_none() || monitoring.webhook.is_some());
+        // A webhook cannot be notified of its own failure.
+        for problem in problems.iter().filter(|it| it.kind != ProblemKind::Webhook) {
+            let key = key(problem);
+            let lasting = self
+                .present
+                .get(&key)
+                .filter(|it| it.unexplained_since.is_some_and(|at| now.since(at) >= START_DELAY));
+            let Some(sighting) = lasting else { continue };
+            let is_critical = problem.severity == Severity::Critical;
+            let started_at = sighting.since;
+            let new = Incident {
+                key,
+                started_at,
+                ended_at: None,
+                is_critical,
+                text: text(problem),
+                is_reported: false,
+            };
+            match incidents.iter_mut().find(|it| it.key == new.key && it.ended_at.is_none()) {
+                Some(known) if is_critical && !known.is_critical => {
+                    *known = Incident { started_at: known.started_at, ..new }
+                }
+                Some(_) => {}
+                None => add(&mut incidents, new),
+            }
+        }
+        Monitoring { incidents, ..monitoring.clone() }
+    }
+}
+
+/// Returns whether the problem with `key` is among `problems`, or cannot be checked because its node does not respond.
+fn may_continue(key: &str, problems: &[Problem]) -> bool {
+    let mut broken =
+        problems.iter().flat_map(Problem::with_consequences).filter(|it| it.severity > Severity::Advice);
+    broken.any(|it| {
+        let is_silent = matches!(it.kind, ProblemKind::NodeDown | ProblemKind::NodeUnreachable);
+        self::key(it) == key || (is_silent && key.starts_with(&format!("{}: ", it.subject)))
+    })
+}
+
+/// Appends `new`. A full list gives up an ended incident, or else a warning in favour of a critical incident.
+fn add(incidents: &mut Vec<Incident>, new: Incident) {
+    if incidents.len() >= INCIDENTS_MAX {
+        let ended = incidents.iter().position(|it| it.ended_at.is_some());
+        let lesser = || incidents.iter().rposition(|it| new.is_critical && !it.is_critical);
+        let Some(index) = ended.or_else(lesser) else { return };
+        incidents.remove(index);
+    }
+    incidents.push(new);
+}
+
+fn text(problem: &Problem) -> String {
+    let mut text = problem.to_string();
+    // Writing to a `String` cannot fail.
+    for consequence in problem.consequences.iter().take(CONSEQUENCES_MAX) {
+        let _ = write!(text, "\n- {:.200}", consequence.to_string());
+    }
+    if let Some(more @ 1..) = problem.consequences.len().checked_sub(CONSEQUENCES_MAX) {
+        let _ = write!(text, "\n- and {more} more");
+    }
+    format!("{text}\nNext: {:.200}", problem.next)
+}
+
+/// A message for the webhook.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Message {
+    pub text: String,
+    incidents: Vec<Incident>,
+}
+
+impl Message {
+    /// Returns a message with as many unreported incidents as fit, the oldest first, or `None` if there are none.
+    pub fn due(monitoring: &Monitoring) -> Option<Self> {
+        let (mut parts, mut incidents, mut length) = (Vec::new(), Vec::new(), 0);
+        for incident in monitoring.incidents.iter().filter(|it| !it.is_reported) {
+            let part = format!("{:.MESSAGE_MAX$}", describe(incident));
+            length += part.chars().count() + 2;
+            if length > MESSAGE_MAX && !parts.is_empty() {
+                break;
+            }
+            parts.push(part);
+            incidents.push(incident.clone());
+        }
+        (!parts.is_empty()).then(|| Self { text: parts.join("\n\n"), incidents })
+    }
+
+    /// Returns `monitoring` after the webhook has accepted the message. An incident that has changed meanwhile stays due.
+    #[must_use]
+    pub fn delivered(&self, monitoring: &Monitoring) -> Monitoring {
+        let mut next = monitoring.clone();
+        next.incidents
+            .iter_mut()
+            .filter(|it| self.incidents.contains(it))
+            .for_each(|it| it.is_reported = true);
+        next.incidents.retain(|it| !it.is_reported || it.ended_at.is_none());
+        next
+    }
+}
+
+fn describe(incident: &Incident) -> String {
+    let Some(end) = incident.ended_at else {
+        return format!("{}: {}", if incident.is_critical { "CRITICAL" } else { "WARNING" }, incident.text);
+    };
+    let seconds = i64::try_from(end.since(incident.started_at).as_secs()).unwrap_or(i64::MAX);
+    let summary = incident.text.lines().next().unwrap_or_default();
+    format!("ENDED after {}: {summary}", human_duration(seconds).to_lowercase())
+}

@@ -1,0 +1,77 @@
+//! The one answer to "is everything all right?". `meshctl status`, `meshctl doctor`, the dashboard, the notifications and
+//! the metric `mesh_problem` all show the result of [`list`].
+//!
+//! The crate does no I/O. `observe/diagnostics.rs` in `mesh_api_server` collects the [`Facts`], and `observe/monitor.rs`
+//! does so periodically on the leader. Each detector returns its findings with the subjects that could have caused them,
+//! and `finding.rs` groups them. [`incidents`] decides which problems have lasted, and [`forecast`] what the loss of a
+//! node would break.
+//!
+//! `docs/reference/problems.md` describes each kind of problem for users.
+
+mod cluster;
+pub mod edges;
+mod finding;
+pub mod forecast;
+pub mod incidents;
+mod nodes;
+mod replicas;
+mod services;
+pub mod summary;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_api::mesh::PeerPath;
+use mesh_api::status::Problem;
+use mesh_core::id::NodeId;
+use mesh_core::store::Store;
+use mesh_core::time::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use self::edges::EdgeOutcomes;
+
+/// Everything from which the list of problems is computed.
+#[derive(Debug, Clone)]
+pub struct Facts {
+    pub store: Store,
+    pub now: Timestamp,
+    /// The Raft IDs of the managers that the leader reaches, or `None` if the cluster has no quorum.
+    pub reachable_managers: Option<BTreeSet<u64>>,
+    /// The report of each node that has been queried, or the reason why it is missing.
+    pub reports: BTreeMap<NodeId, Result<NodeReport, String>>,
+    /// The problems that the caller has observed itself, such as a webhook that fails.
+    pub observed: Vec<Problem>,
+}
+
+/// The facts that only a node itself knows. The leader does not trust them.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeReport {
+    /// The node's time when it responded.
+    pub clock: Timestamp,
+    /// The node's own problems. Their subjects are ignored.
+    pub problems: Vec<Problem>,
+    pub paths: Vec<PeerPath>,
+    pub edges: Vec<EdgeOutcomes>,
+}
+
+/// Returns one problem for each cause, the most severe first. [`incidents::Tracker::date`] adds the start times.
+///
+/// Takes time in proportion to the number of tasks, edges and paths between nodes.
+pub fn list(facts: &Facts) -> Vec<Problem> {
+    let mut findings = nodes::find(facts);
+    findings.extend(cluster::find(facts));
+    for service in services::visible(&facts.store) {
+        findings.extend(services::find(&facts.store, service, facts.now));
+    }
+    edges::find(facts, &mut findings);
+    findings.extend(facts.observed.iter().cloned().map(finding::Finding::from));
+    finding::group(findings)
+}
+
+/// Returns the problems in the `report` of the node `hostname`, for a node that has no copy of the cluster state.
+pub fn list_local(hostname: &str, report: &NodeReport) -> Vec<Problem> {
+    let paths = report.paths.iter().map(|path| (hostname, path));
+    finding::group(nodes::reported(hostname, report).chain(nodes::path_faults(paths)).collect())
+}

@@ -1,0 +1,199 @@
+//! Finds the problems of nodes, of the managers' quorum and of the network between nodes.
+
+use std::collections::BTreeMap;
+
+use mesh_api::mesh::{PathRoute, PeerPath};
+use mesh_api::status::Severity::{Advice, Critical, Warning};
+use mesh_api::status::{Problem, ProblemKind as Kind, Subject, SubjectKind};
+use mesh_core::encryption::is_public;
+use mesh_core::object::{Node, NodeState, Silence};
+use mesh_core::port::Protocol;
+use mesh_core::spec::Availability;
+use mesh_core::store::Store;
+use mesh_policy::Label;
+
+use crate::finding::Finding;
+use crate::{Facts, NodeReport};
+
+/// Maximum number of problems that one node can report.
+const REPORTED_MAX: usize = 128;
+
+pub fn subject(node: &Node) -> Subject {
+    SubjectKind::Node.named(&node.description.hostname)
+}
+
+/// Returns the nodes that have not left the cluster.
+pub fn members(store: &Store) -> impl Iterator<Item = &Node> {
+    store.nodes().map(AsRef::as_ref).filter(|node: &&Node| node.status.state != NodeState::Disconnected)
+}
+
+pub fn find(facts: &Facts) -> Vec<Finding> {
+    let (mut found, mut paths) = (Vec::new(), Vec::new());
+    let is_up = |id: &str| {
+        let peer = id.parse().ok().and_then(|id| facts.store.node(id));
+        peer.is_some_and(|peer| peer.status.state != NodeState::Down)
+    };
+    for node in members(&facts.store) {
+        let (name, report) = (node.description.hostname.as_str(), facts.reports.get(&node.id));
+        found.extend(liveness(node, report).map(|it| Finding::cause(it.of(subject(node)))));
+        if let Some(Ok(report)) = report {
+            found.extend(reported(name, report));
+            paths.extend(report.paths.iter().filter(|it| is_up(&it.peer_id)).map(|path| (name, path)));
+        }
+        if node.status.state != NodeState::Down {
+            found
+                .extend(advice(&facts.store, node).into_iter().map(|it| Finding::from(it.of(subject(node)))));
+        }
+    }
+    found.extend(path_faults(paths.into_iter()));
+    found.extend(quorum(facts));
+    found
+}
+
+fn liveness(node: &Node, report: Option<&Result<NodeReport, String>>) -> Option<Problem> {
+    let name = &node.description.hostname;
+    let on_node = format!("journalctl -u meshd (on {name})");
+    if node.status.state == NodeState::Down {
+        let is_drained = node.spec.availability == Availability::Drain;
+        let cause = match node.status.silence {
+            Silence::DaemonOnly => {
+                "is down but responds to probes: its meshd is not running, or cannot reach a manager on 2377/tcp"
+                    .to_owned()
+            }
+            Silence::Widespread => {
+                "is down together with most workers, so the fault may be in the leader's network".to_owned()
+            }
+            Silence::Unexplained => format!("is down ({})", node.status.message),
+        };
+        let next = match node.status.silence {
+            Silence::DaemonOnly => format!("systemctl restart meshd (on {name})"),
+            _ => format!("start the machine, or run `meshctl node rm {name}` if it is lost"),
+        };
+        return Some(Problem::new(Kind::NodeDown, if is_drained { Advice } else { Warning }, cause, next));
+    }
+    if let Some(Err(reason)) = report {
+        return Some(Problem::new(Kind::NodeUnreachable, Warning, format!("not checked: {reason}"), on_node));
+    }
+    let cause = format!("does not accept new tasks: {}", node.status.message);
+    (node.status.state == NodeState::Unknown)
+        .then(|| Problem::new(Kind::NodeNotReady, Warning, cause, on_node))
+}
+
+/// Returns the problems that the node `name` has found itself. A node can make no statement about another subject.
+pub fn reported<'a>(name: &'a str, report: &'a NodeReport) -> impl Iterator<Item = Finding> + 'a {
+    let is_relayed = report.paths.iter().any(|path| path.route == PathRoute::Relayed);
+    let relayed = is_relayed.then(|| {
+        let cause = "a manager relays traffic to some peers, which is slower and stops without the managers; for a \
+                     direct path, both nodes need a common IP version; if they have one, allow or forward 7946/udp to \
+                     one of them";
+        Problem::new(Kind::NetworkPath, Advice, cause, "meshctl doctor --paths")
+    });
+    let own = report.problems.iter().take(REPORTED_MAX).cloned().chain(relayed);
+    own.map(move |it| Finding::from(it.of(SubjectKind::Node.named(name))))
+}
+
+/// Returns the faults of `paths`, each of which comes with the name of its first node. A fault is attributed to the end
+/// that has more faulty paths, so that one node's firewall is one problem.
+pub fn path_faults<'a>(paths: impl Iterator<Item = (&'a str, &'a PeerPath)>) -> Vec<Finding> {
+    let faulty: Vec<_> = paths.filter(|(_, path)| !path.problems.is_empty()).collect();
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for name in faulty.iter().flat_map(|(from, path)| [*from, path.peer_name()]) {
+        *counts.entry(name).or_default() += 1;
+    }
+    let finding = |(from, path): &(&str, &PeerPath)| {
+        let to = path.peer_name();
+        let blamed = std::cmp::max_by_key(*from, to, |name| (counts[name], *name));
+        let cause = format!("{from} to {}: {}", path.describe_peer(), path.problems.join("; "));
+        let severity = if path.route == PathRoute::Unreachable { Critical } else { Warning };
+        let problem = Problem::new(Kind::NetworkPath, severity, cause, "meshctl doctor --paths");
+        Finding::cause(problem.of(SubjectKind::Node.named(blamed)))
+    };
+    faulty.iter().map(finding).collect()
+}
+
+fn quorum(facts: &Facts) -> Vec<Finding> {
+    let managers: Vec<_> =
+        members(&facts.store).filter_map(|node| Some((node, node.manager.as_ref()?.raft_id))).collect();
+    let (total, needed) = (managers.len(), managers.len() / 2 + 1);
+    let Some(reachable) = &facts.reachable_managers else {
+        let names: Vec<_> = managers.iter().map(|(node, _)| node.description.hostname.as_str()).collect();
+        let cause = format!(
+            "has no leader, because this manager does not reach {needed} of the managers {}; tasks keep running, but \
+             nothing can be changed or replaced",
+            names.join(", ")
+        );
+        let next =
+            "start the other managers; if they are lost, `meshctl swarm init --force-new-cluster --dry-run`";
+        return vec![Problem::new(Kind::Quorum, Critical, cause, next).into()];
+    };
+    let missing: Vec<_> = managers.iter().filter(|(_, id)| !reachable.contains(id)).collect();
+    let left = total - missing.len();
+    let finding = |(node, _): &&(&Node, u64)| {
+        let cause = format!(
+            "the leader does not reach this manager; {left} of {total} are left, and {needed} are needed"
+        );
+        let next = format!("journalctl -u meshd (on {})", node.description.hostname);
+        Finding::from(Problem::new(Kind::Quorum, Warning, cause, next).of(subject(node)))
+            .caused_by([subject(node)])
+    };
+    missing.iter().map(finding).collect()
+}
+
+fn advice(store: &Store, node: &Node) -> Vec<Problem> {
+    let (supported, version) = (node.description.versions.max, store.cluster_version());
+    let upgrade = (supported > version).then(|| {
+        let cause =
+            format!("meshd supports cluster version {supported}, but the cluster runs at version {version}");
+        Problem::new(
+            Kind::Upgrade,
+            Advice,
+            cause,
+            "meshctl swarm upgrade finalize (when all nodes are upgraded)",
+        )
+    });
+    let exposures =
+        [public_plaintext(store, node), unguarded_nat(store, node), open_to_internet(store, node)];
+    exposures.into_iter().chain([upgrade]).flatten().collect()
+}
+
+/// Returns advice if `node` is behind NAT and a service relies on `mesh.allow` to keep tasks from a published port.
+fn unguarded_nat(store: &Store, node: &Node) -> Option<Problem> {
+    let address = node.status.nat_addr?;
+    let mut published = store.services().filter(|service| !service.endpoint.ports.is_empty());
+    let mode = mesh_core::policy::default_mode(store);
+    let service = published.find(|it| mesh_core::policy::of_service(it, mode, &[Label::Allow]).is_some())?;
+    let cause = format!(
+        "is behind NAT at {address}; if its router forwards published ports from another address, tasks can bypass \
+         mesh.allow there"
+    );
+    Some(Problem::new(Kind::Exposure, Advice, cause, restrict(&service.spec.name)))
+}
+
+/// Returns advice if `node` advertises a public address and a service publishes a port to all clients.
+fn open_to_internet(store: &Store, node: &Node) -> Option<Problem> {
+    let address = Some(node.status.addr).filter(|address| is_public(*address))?;
+    let service = store.services().find(|service| {
+        let (labels, mut ports) = (service.spec.labels.parsed(), service.endpoint.ports.iter());
+        (labels.audit || labels.rules(Label::Clients).is_none())
+            && ports.any(|it| !labels.is_loopback_only(it.published.get(), it.protocol == Protocol::Udp))
+    })?;
+    let name = &service.spec.name;
+    let cause = format!(
+        "{address} is a public address, and published ports such as those of {name} bypass the host's firewall"
+    );
+    Some(Problem::new(Kind::Exposure, Advice, cause, restrict(name)))
+}
+
+fn restrict(service: impl std::fmt::Display) -> String {
+    format!("meshctl service update --label-add mesh.clients=NETWORK {service} (if the service is private)")
+}
+
+/// Returns advice if `node` exchanges plaintext task traffic on a public address.
+fn public_plaintext(store: &Store, node: &Node) -> Option<Problem> {
+    let address =
+        Some(node.status.data_path_addr).filter(|it| is_public(*it) && !store.wants_encryption())?;
+    let cause = format!(
+        "{address} is a public address, and traffic between nodes is neither encrypted nor authenticated"
+    );
+    Some(Problem::new(Kind::Exposure, Advice, cause, "meshctl swarm update --encryption on"))
+}

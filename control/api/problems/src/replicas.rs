@@ -1,0 +1,189 @@
+//! Determines why one replica of a service does not serve, or cannot be replaced.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mesh_api::human::human_duration;
+use mesh_api::status::{Subject, SubjectKind};
+use mesh_convert::task::error_text;
+use mesh_core::object::{NodeState, Service, Task, TaskCause, TaskState};
+use mesh_core::store::Store;
+use mesh_core::time::Timestamp;
+
+use crate::nodes;
+
+/// Time that a task may take to become ready, in addition to its start period. It includes the download of the image.
+const STARTUP_MAX: Duration = Duration::from_mins(5);
+/// Number of failures of one replica that make a crash loop.
+const LOOP_FAILURES: usize = 3;
+/// Maximum time from the first to the last of those failures.
+const LOOP_SPAN_MAX: Duration = Duration::from_mins(30);
+/// Minimum time without a failure after which a crash loop has ended.
+const LOOP_END_MIN: Duration = Duration::from_secs(30);
+/// Restart delay from which a task that exits with status 0 is taken to run periodically on purpose.
+const PERIODIC_DELAY: Duration = Duration::from_mins(1);
+
+/// The tasks of one replica, oldest first.
+pub struct Replica<'a> {
+    store: &'a Store,
+    tasks: Vec<&'a Task>,
+}
+
+/// The reason why a replica is not as it should be.
+#[derive(Debug, Clone, Default)]
+pub struct Trouble {
+    /// A clause without confidential values.
+    pub cause: String,
+    /// The error of the runtime or the output of the health check.
+    pub detail: String,
+    /// The nodes and volumes whose problems would explain the trouble.
+    pub causes: Vec<Subject>,
+    /// Whether the task's process has run, so that its log is the place to look.
+    pub has_log: bool,
+}
+
+/// Returns the replicas of `service` that have tasks. For a job, only the current run counts.
+pub fn of<'a>(store: &'a Store, service: &Service) -> Vec<Replica<'a>> {
+    let run = service.job.map(|job| job.iteration);
+    let mut slots = BTreeMap::<_, Vec<&Task>>::new();
+    for task in store.service_tasks(service.id) {
+        if task.job_iteration == run
+            && task.desired_state != TaskState::Remove
+            && !store.is_absent_global_task(task)
+        {
+            slots.entry((task.slot, task.node.filter(|_| task.slot == 0))).or_default().push(task);
+        }
+    }
+    let replica = |mut tasks: Vec<&'a Task>| {
+        tasks.sort_by_key(|task| (task.meta.created_version, task.id));
+        Replica { store, tasks }
+    };
+    slots.into_values().map(replica).collect()
+}
+
+/// Returns whether `task` serves. A task whose node has only lost its meshd probably does.
+pub fn serves(store: &Store, task: &Task) -> bool {
+    task.accepts_connections() && store.down_node(task).is_none_or(|node| node.status.is_stale())
+}
+
+/// Returns a task's name for messages. A global service's task is named after its node.
+fn name(store: &Store, task: &Task) -> String {
+    match task.node {
+        Some(node) if task.slot == 0 => format!("the task on {}", store.hostname(node)),
+        _ => format!("task {}", task.slot_name()),
+    }
+}
+
+/// Describes the error of `task`, and separates the text that a runtime or a health check has written.
+pub fn describe(store: &Store, task: &Task) -> Trouble {
+    let (name, text) = (name(store, task), error_text(task, store));
+    let image = task.spec.container.image.split('@').next().unwrap_or_default();
+    let is_foreign = !text.is_empty() && text == task.status.err;
+    let (cause, detail) = match task.status.cause {
+        _ if task.is_failing() && !store.is_held_back(task) => {
+            (format!("{name} fails its health check"), text)
+        }
+        Some(TaskCause::Unhealthy) if is_foreign => (format!("{name} failed its health check"), text),
+        None if is_foreign => (format!("{name} cannot run image {image}"), text),
+        _ if text.is_empty() && task.status.state == TaskState::Complete => {
+            (format!("{name} exited with status 0, but should keep running"), text)
+        }
+        _ if text.is_empty() => (format!("{name} is {}", task.status.state), text),
+        _ => (format!("{name}: {}", text.strip_prefix("task: ").unwrap_or(&text)), String::new()),
+    };
+    let volume = store.task_obstacle(task).map(|(volume, _)| SubjectKind::Volume.named(volume));
+    let pinned = store.directory_pin(task).and_then(|pin| store.node(pin.node));
+    let awaited = store.down_node(task).or(store.possible_twin_node(task)).or(pinned);
+    let awaited = awaited.filter(|node| node.status.state != NodeState::Ready).map(AsRef::as_ref);
+    let is_unplaced = task.status.state == TaskState::Pending;
+    let candidates = nodes::members(store).filter(|node| {
+        is_unplaced && node.status.state != NodeState::Ready && task.spec.placement.admits(node)
+    });
+    let causes =
+        volume.into_iter().chain(awaited.into_iter().chain(candidates).map(nodes::subject)).collect();
+    let has_log = task.status.container.as_ref().is_some_and(|it| it.pid != 0 || it.exit_code.is_some());
+    Trouble { cause, detail, causes, has_log: has_log && awaited.is_none() }
+}
+
+/// Returns whether `task` has ended although it should not have.
+fn has_failed(task: &Task) -> bool {
+    match task.status.state {
+        TaskState::Failed | TaskState::Rejected => true,
+        TaskState::Complete => task.job_iteration.is_none() && task.spec.restart.delay < PERIODIC_DELAY,
+        _ => false,
+    }
+}
+
+impl<'a> Replica<'a> {
+    pub fn serves(&self) -> bool {
+        self.tasks.iter().any(|task| serves(self.store, task))
+    }
+
+    fn live(&self) -> impl DoubleEndedIterator<Item = &'a Task> {
+        self.tasks.iter().copied().filter(|task| task.should_run() && !task.status.state.is_final())
+    }
+
+    /// Returns the trouble of a replica whose tasks fail again and again, even if one runs at the moment.
+    pub fn crash_loop(&self, now: Timestamp) -> Option<Trouble> {
+        let newest = self
+            .tasks
+            .last()
+            .filter(|it| it.job_iteration.is_none() || it.status.state != TaskState::Complete)?;
+        let is_alike = |task: &&Task| task.spec_version == newest.spec_version && has_failed(task);
+        let failed: Vec<_> = self.tasks.iter().copied().rev().filter(is_alike).take(LOOP_FAILURES).collect();
+        let [last, first] = [failed.first()?, failed.get(LOOP_FAILURES - 1)?];
+        let (span, pause) =
+            (last.status.timestamp.since(first.status.timestamp), now.since(last.status.timestamp));
+        (span <= LOOP_SPAN_MAX && pause < span.max(LOOP_END_MIN)).then(|| {
+            let trouble = describe(self.store, last);
+            Trouble { cause: format!("{} (it keeps failing)", trouble.cause), ..trouble }
+        })
+    }
+
+    /// Returns the trouble of a replica that is waiting for something other than a normal start.
+    pub fn obstacle(&self, now: Timestamp) -> Option<Trouble> {
+        let store = self.store;
+        // The ports and resources of a task that is stopping are about to become free.
+        let is_vacating = self.tasks.iter().any(|task| store.is_stopping(task));
+        let is_stuck = |task: &&Task| {
+            (task.status.has_error() && task.status.state < TaskState::Starting && !is_vacating)
+                || task.is_failing()
+                || store.down_node(task).is_some()
+                || store.is_held_back(task)
+                || store.describe_directory_pin(task).is_some()
+                || store.describe_stale_wait(task).is_some()
+                || (task.desired_state == TaskState::Ready && store.possible_twin_node(task).is_some())
+                || (!task.accepts_connections()
+                    && store.task_obstacle(task).is_some_and(|it| it.1.name().is_some()))
+                || (store.must_leave_node(task)
+                    && store.volumes_of(task).is_some_and(|set| set.error.is_some()))
+        };
+        let stuck = self.live().rfind(is_stuck).map(|task| describe(store, task));
+        let lost = self.live().filter_map(|task| store.down_node(task)).map(|node| nodes::subject(node));
+        let mut trouble = stuck.or_else(|| self.overdue(now))?;
+        trouble.causes.extend(lost);
+        Some(trouble)
+    }
+
+    fn overdue(&self, now: Timestamp) -> Option<Trouble> {
+        let task = self.live().next_back().filter(|it| it.status.state < TaskState::Running)?;
+        let container = &task.spec.container;
+        let granted =
+            container.health.start_period.max(container.label_values().start_grace).unwrap_or_default();
+        let limit = STARTUP_MAX.saturating_add(granted);
+        let is_moving = self.store.volumes_of(task).is_some_and(|set| set.transfer.is_some());
+        (now.since(task.meta.created_at.max(task.start_at)) > limit && !is_moving).then(|| {
+            let limit = human_duration(i64::try_from(limit.as_secs()).unwrap_or(i64::MAX)).to_lowercase();
+            let cause = format!("{} is still {} after {limit}", name(self.store, task), task.status.state);
+            Trouble { cause, detail: task.status.err.clone(), ..describe(self.store, task) }
+        })
+    }
+
+    /// Returns the trouble of a replica whose last task has failed, and whose replacement does not serve yet.
+    pub fn crash(&self) -> Option<Trouble> {
+        let [.., failed, next] = self.tasks[..] else { return None };
+        let is_pending = next.should_run() && next.status.state < TaskState::Running;
+        (is_pending && has_failed(failed) && failed.spec_version == next.spec_version)
+            .then(|| describe(self.store, failed))
+    }
+}

@@ -1,0 +1,223 @@
+//! Finds the problems of services, their updates and jobs.
+
+use mesh_api::status::Severity::{Advice, Critical, Warning};
+use mesh_api::status::{Problem, ProblemKind as Kind, Severity, Subject, SubjectKind};
+use mesh_convert::service_status::counts;
+use mesh_core::Obstacle;
+use mesh_core::object::{CanaryStage, ScheduleStatus, Service, TaskCause, UpdateState};
+use mesh_core::rollout::{Completion, Failure, Observer, State};
+use mesh_core::store::Store;
+use mesh_core::time::Timestamp;
+
+use crate::finding::Finding;
+use crate::replicas::{self, Replica, Trouble};
+
+/// Returns the services, except those that only connect a standalone container to networks.
+pub fn visible(store: &Store) -> impl Iterator<Item = &Service> {
+    store.services().map(AsRef::as_ref).filter(|it: &&Service| !it.spec.is_attachment())
+}
+
+pub fn subject(service: &Service) -> Subject {
+    SubjectKind::Service.named(&service.spec.name)
+}
+
+/// Returns the progress of `service` towards its current spec, whichever updates have failed before.
+pub fn state<'a>(store: &'a Store, service: &'a Service, now: Timestamp) -> State<'a> {
+    Observer::new(u64::MAX).rollout(store, service, now).state
+}
+
+pub fn find(store: &Store, service: &Service, now: Timestamp) -> Vec<Finding> {
+    let check = Check { store, service, now, replicas: replicas::of(store, service) };
+    let mut found = Vec::from_iter(check.dependency());
+    if service.spec.mode.is_job() {
+        found.extend(check.job());
+        found.extend(service.schedule.iter().flat_map(|it| check.schedule(it)));
+    } else {
+        found.extend(check.failed_update().or_else(|| check.stuck_update()));
+        found.extend(check.health());
+        found.extend(check.routes());
+    }
+    found
+}
+
+struct Check<'a> {
+    store: &'a Store,
+    service: &'a Service,
+    now: Timestamp,
+    replicas: Vec<Replica<'a>>,
+}
+
+impl Check<'_> {
+    fn serving(&self) -> usize {
+        self.replicas.iter().filter(|it| it.serves()).count()
+    }
+
+    /// Returns a finding whose cause is `summary` followed by `trouble`.
+    fn finding(&self, kind: Kind, severity: Severity, summary: &str, trouble: Trouble) -> Finding {
+        let name = &self.service.spec.name;
+        let verb = if trouble.has_log { "logs --tail 50" } else { "ps --no-trunc" };
+        let cause = if trouble.cause.is_empty() {
+            summary.to_owned()
+        } else {
+            format!("{summary}; {}", trouble.cause)
+        };
+        let problem = Problem::new(kind, severity, cause, format!("meshctl service {verb} {name}"));
+        Finding::cause(Problem { detail: trouble.detail, ..problem.of(subject(self.service)) })
+            .caused_by(trouble.causes)
+    }
+
+    /// Returns the trouble of a task that has failed, and that the restart policy does not replace.
+    fn given_up(&self) -> Option<Trouble> {
+        let trouble = replicas::describe(self.store, self.store.failed_task(self.service)?);
+        Some(Trouble { cause: format!("{} (it is not restarted)", trouble.cause), ..trouble })
+    }
+
+    fn health(&self) -> Option<Finding> {
+        let troubled = |replica: &Replica<'_>| {
+            let is_lost = |trouble: &Trouble| !replica.serves() || !trouble.causes.is_empty();
+            let obstacle = replica.obstacle(self.now).filter(is_lost);
+            obstacle
+                .or_else(|| replica.crash_loop(self.now))
+                .or_else(|| replica.crash().filter(|_| !replica.serves()))
+        };
+        let (serving, desired) = (self.serving(), counts(self.service, self.store).desired_tasks);
+        let given_up = self.given_up().filter(|_| (serving as u64) < desired);
+        let summary = format!("{serving} of {desired} replicas are running");
+        let trouble = match (given_up.or_else(|| self.replicas.iter().find_map(troubled)), self.state()) {
+            (Some(trouble), _) => trouble,
+            (None, State::Failed(Failure::NotListening(task, port))) => {
+                let cause = format!("task {} does not listen on port {port}", task.slot_name());
+                Trouble { cause, has_log: true, ..Trouble::default() }
+            }
+            (None, State::Complete(Completion::NoEligibleNode)) => {
+                let summary = "no node is eligible to run it";
+                let finding = self.finding(Kind::ServiceUnhealthy, Advice, summary, Trouble::default());
+                return Some(Finding { explains_others: false, ..finding });
+            }
+            (None, _) => return None,
+        };
+        let severity = if serving == 0 { Critical } else { Warning };
+        Some(
+            self.finding(Kind::ServiceUnhealthy, severity, &summary, trouble)
+                .caused_by([subject(self.service)]),
+        )
+    }
+
+    fn state(&self) -> State<'_> {
+        state(self.store, self.service, self.now)
+    }
+
+    fn failed_update(&self) -> Option<Finding> {
+        let update = self.service.update.as_ref()?;
+        // A later deployment or rollback of the stack has accepted or replaced the result.
+        let revision = self.service.spec.stack().and_then(|stack| self.store.revisions(stack).next_back());
+        let is_current = revision.is_none_or(|it| update.index > it.since);
+        let (summary, has_ended) = match (update.state, &update.failure) {
+            (UpdateState::Paused, _) => ("the update is paused", false),
+            (UpdateState::RollbackPaused, _) => ("the rollback is paused", false),
+            (UpdateState::RollbackStarted, Some(_)) => {
+                ("the update has failed, and is being rolled back", false)
+            }
+            (UpdateState::RollbackCompleted, Some(_)) if is_current => ("the update was rolled back", true),
+            _ if update.is_held() && update.canary == Some(CanaryStage::Undecided) => {
+                ("the canary waits for `meshctl service promote` or `meshctl service rollback`", true)
+            }
+            _ => return None,
+        };
+        let failed = update.failure.as_ref().and_then(|it| self.store.task(it.task()?));
+        let trouble = match failed.filter(|task| task.status.state.is_final()) {
+            Some(task) => Trouble { causes: Vec::new(), ..replicas::describe(self.store, task) },
+            None => Trouble { cause: update.message.clone(), ..Trouble::default() },
+        };
+        // An update that has ended is not the cause of what goes wrong later.
+        Some(Finding {
+            explains_others: !has_ended,
+            ..self.finding(Kind::Rollout, Warning, summary, trouble)
+        })
+    }
+
+    /// Returns a finding if a replica serves, but its replacement cannot start.
+    fn stuck_update(&self) -> Option<Finding> {
+        let mut serving = self.replicas.iter().filter(|it| it.serves());
+        let trouble = serving.find_map(|it| it.obstacle(self.now).filter(|it| it.causes.is_empty()));
+        let trouble =
+            trouble.or_else(|| self.given_up().filter(|_| self.replicas.iter().all(Replica::serves)))?;
+        let finding = self.finding(Kind::Rollout, Warning, "a task cannot be replaced", trouble);
+        Some(Finding { explains_others: false, ..finding })
+    }
+
+    fn dependency(&self) -> Option<Finding> {
+        let (dependency, has_failed) = match self.store.obstacle(self.service)? {
+            Obstacle::Waiting(it) => (it, false),
+            Obstacle::DependencyFailed(it) => (it, true),
+            Obstacle::TaskFailed(_) | Obstacle::NoEligibleNode => return None,
+        };
+        if matches!(self.state(), State::Complete(_) | State::Monitoring | State::Held) {
+            return None;
+        }
+        let reason = self.store.dependency_cause(self.service, &dependency);
+        let other = &dependency.service;
+        let summary = format!("waits for {other}, which {}", reason.as_deref().unwrap_or("is not ready"));
+        let severity =
+            if self.serving() == 0 && !self.service.spec.mode.is_job() { Critical } else { Warning };
+        let finding = self.finding(Kind::Rollout, severity, &summary, Trouble::default());
+        Some(Finding { needs_cause: !has_failed, ..finding.caused_by([SubjectKind::Service.named(other)]) })
+    }
+
+    /// Returns a finding if the job's current run cannot complete.
+    fn job(&self) -> Option<Finding> {
+        if self.service.schedule.as_ref().is_some_and(|it| !it.is_running) {
+            return None;
+        }
+        let troubled = |it: &Replica<'_>| it.obstacle(self.now).or_else(|| it.crash_loop(self.now));
+        let (summary, trouble) = match self.given_up() {
+            Some(trouble) => ("the job has failed", trouble),
+            None => ("the job cannot complete", self.replicas.iter().find_map(troubled)?),
+        };
+        Some(self.finding(Kind::JobFailed, Warning, summary, trouble))
+    }
+
+    fn schedule(&self, schedule: &ScheduleStatus) -> Vec<Finding> {
+        let failed = schedule.last_run.as_ref().and_then(|run| {
+            let error = run.error.clone()?;
+            let (cause, detail) = match run.cause {
+                None | Some(TaskCause::Unhealthy) => (String::new(), error),
+                Some(_) => (error, String::new()),
+            };
+            let trouble = Trouble { cause, detail, causes: Vec::new(), has_log: true };
+            Some(self.finding(Kind::JobFailed, Warning, "the last run has failed", trouble))
+        });
+        let skipped = (schedule.recent_skips > 0).then(|| {
+            let cause = format!("a run was skipped: {}", schedule.skip_reason);
+            let next = format!("meshctl service inspect --pretty {}", self.service.spec.name);
+            let problem = Problem::new(Kind::JobSkipped, Warning, cause, next).of(subject(self.service));
+            Finding::from(problem).caused_by([subject(self.service)])
+        });
+        failed.into_iter().chain(skipped).collect()
+    }
+
+    /// Returns the routes of the service that have no backend.
+    fn routes(&self) -> Vec<Finding> {
+        let mut routes =
+            self.service.spec.routing().routes.iter().filter(|it| it.options.redirect.is_none()).peekable();
+        let has_last_resort = || self.store.service_tasks(self.service.id).any(|it| it.is_last_resort());
+        if routes.peek().is_none() || self.serving() > 0 || has_last_resort() {
+            return Vec::new();
+        }
+        let name = &self.service.spec.name;
+        let (severity, reason) = match counts(self.service, self.store).desired_tasks {
+            0 => (Advice, "is scaled to 0"),
+            _ => (Critical, "has no running task"),
+        };
+        // A service that is starting has no problem of its own, and so its routes have none either.
+        let needs_cause = !matches!(self.state(), State::Complete(_)) && severity > Advice;
+        let finding = |route| {
+            let cause = format!("responds with status 503, because service {name} {reason}");
+            let problem =
+                Problem::new(Kind::Route, severity, cause, format!("meshctl service ps --no-trunc {name}"));
+            let finding = Finding::from(problem.of(SubjectKind::Route.named(route)));
+            Finding { needs_cause, ..finding.caused_by([subject(self.service)]) }
+        };
+        routes.map(finding).collect()
+    }
+}

@@ -1,0 +1,74 @@
+use mesh_traffic::{Edge, Party};
+
+use super::*;
+use crate::edges::Outcomes;
+
+/// Returns the list for the services `web`, `app` and `db`, of which the last has no task if `is_db_down`. Each edge has
+/// a caller, a target, and its outcomes in the last minute and recently.
+fn with_edges(is_db_down: bool, edges: &[(&str, &str, Outcomes, Outcomes)]) -> Vec<String> {
+    let mut cluster = VirtualCluster::new(2, 1);
+    for spec in [
+        service_spec("web", 1),
+        service_spec("app", 1),
+        on_node("db", 1, if is_db_down { "n9" } else { "n2" }),
+    ] {
+        start(&mut cluster, spec);
+    }
+    let mut facts = facts(&cluster);
+    for (index, (caller, target, minute, recent)) in edges.iter().copied().enumerate() {
+        let [caller, target] = [caller, target].map(|it| Party::Service(it.to_owned()));
+        let edge = Edge { caller, target, port: 80, udp: false };
+        report(&mut facts, 1 + index as u128 % 2).edges.push(EdgeOutcomes { edge, minute, recent });
+    }
+    outline(&list(&facts))
+}
+
+fn errors(server_errors: u64, succeeded: u64) -> Outcomes {
+    Outcomes { succeeded, server_errors, ..Outcomes::default() }
+}
+
+#[test]
+fn deepest_failure_is_the_cause() {
+    let all = errors(9, 0);
+    let chain = [("web", "app", all, all), ("app", "db", all, all)];
+    assert_eq!(with_edges(false, &chain), ["critical service db requests-failing > service app"]);
+    assert_eq!(
+        with_edges(true, &chain),
+        ["critical service db service-unhealthy > service app > service db"]
+    );
+    let denied = Outcomes { denied: 9, ..Outcomes::default() };
+    assert_eq!(
+        with_edges(false, &[chain[0], ("app", "db", denied, denied)]),
+        ["critical edge app -> db:80 connections-denied > service app"]
+    );
+}
+
+#[test]
+fn services_that_call_each_other_are_one_problem() {
+    let all = errors(9, 0);
+    assert_eq!(with_edges(false, &[("web", "app", all, all), ("app", "web", all, all)]).len(), 1);
+}
+
+#[test]
+fn edge_fails_only_while_failures_are_frequent() {
+    for (minute, recent, is_failing) in [
+        (errors(50, 500), errors(0, 100), false),
+        (errors(5, 500), errors(1, 100), false),
+        (errors(2, 0), errors(2, 0), false),
+        (errors(5, 1), errors(0, 0), false),
+        (errors(3, 0), errors(0, 0), true),
+        (errors(10, 500), errors(10, 90), true),
+    ] {
+        assert_eq!(
+            with_edges(false, &[("web", "app", minute, recent)]).len(),
+            usize::from(is_failing),
+            "{minute:?}"
+        );
+    }
+}
+
+#[test]
+fn counts_of_all_nodes_are_added() {
+    let (bad, good) = (errors(5, 0), errors(0, 500));
+    assert_eq!(with_edges(false, &[("web", "app", bad, bad), ("web", "app", good, good)]), [""; 0]);
+}

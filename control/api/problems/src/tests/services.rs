@@ -1,0 +1,158 @@
+use mesh_core::object::TaskState;
+use mesh_core::spec::{FailureAction, RestartCondition, ServiceMode, UpdateOrder};
+use mesh_core::testing::Behaviour;
+
+use super::*;
+
+const BAD: &str = "bad:1";
+
+/// Returns a cluster in which the image [`BAD`] ends in `state` after `life`.
+fn with_bad_image(life: Duration, state: TaskState) -> VirtualCluster {
+    let mut cluster = VirtualCluster::new(3, 1);
+    cluster.set_image_behaviour(BAD, Behaviour { ends: Some((life, state)), ..Behaviour::default() });
+    cluster
+}
+
+fn bad(name: &str) -> ServiceSpec {
+    let mut spec = service_spec(name, 1);
+    spec.task.container.image = BAD.to_owned();
+    spec
+}
+
+/// Runs the cluster for `span`, and returns each distinct list that it has on the way.
+fn lists_during(cluster: &mut VirtualCluster, span: Duration) -> BTreeSet<Vec<String>> {
+    let step = Duration::from_millis(250);
+    let next = |_| {
+        cluster.run_for(step);
+        listed(cluster)
+    };
+    (0..span.as_millis() / step.as_millis()).map(next).collect()
+}
+
+#[test]
+fn ordinary_changes_are_never_a_problem() {
+    let mut cluster = VirtualCluster::new(3, 1);
+    cluster.set_behaviour(Behaviour { step: seconds(2), stop: seconds(5), ..Behaviour::default() });
+    let mut lists = BTreeSet::new();
+    let (web, db) = (
+        cluster.create_service(service_spec("web", 3)).unwrap(),
+        cluster.create_service(database("n2")).unwrap(),
+    );
+    for (round, order) in [UpdateOrder::StopFirst, UpdateOrder::StartFirst].into_iter().enumerate() {
+        lists.extend(lists_during(&mut cluster, seconds(60)));
+        cluster.update_service(db, |spec| spec.task.container.env.push(format!("A={round}"))).unwrap();
+        let change = |spec: &mut ServiceSpec| {
+            spec.update.order = order;
+            spec.task.container.env.push(format!("A={round}"));
+        };
+        cluster.update_service(web, change).unwrap();
+        lists.extend(lists_during(&mut cluster, seconds(20)));
+        cluster.new_leader();
+        lists.extend(lists_during(&mut cluster, seconds(90)));
+        cluster.scale_service(web, [6, 0][round]).unwrap();
+    }
+    cluster.update_node(node(3), |spec| spec.availability = Availability::Drain).unwrap();
+    lists.extend(lists_during(&mut cluster, seconds(400)));
+    assert_eq!(lists, [vec![]].into());
+}
+
+#[test]
+fn crash_loop_is_a_problem_between_crashes() {
+    let mut cluster = with_bad_image(seconds(40), TaskState::Failed);
+    let id = start(&mut cluster, bad("web"));
+    cluster.run_for(seconds(140));
+    let [down, up] = ["critical", "warning"].map(|it| vec![format!("{it} service web service-unhealthy")]);
+    assert_eq!(lists_during(&mut cluster, seconds(200)), [down, up].into());
+    cluster.update_service(id, |spec| spec.task.container.image = "good:1".to_owned()).unwrap();
+    cluster.run_for(seconds(15));
+    assert_eq!(listed(&cluster), [""; 0]);
+}
+
+#[test]
+fn unplaced_task_and_slow_start_name_their_cause() {
+    let mut cluster = VirtualCluster::new(2, 1);
+    cluster.set_image_behaviour(BAD, Behaviour { step: seconds(3600), ..Behaviour::default() });
+    start(&mut cluster, on_node("nowhere", 1, "n9"));
+    start(&mut cluster, bad("slow"));
+    assert_eq!(listed(&cluster), ["critical service nowhere service-unhealthy"]);
+    cluster.run_for(seconds(300));
+    let causes: Vec<_> = list(&facts(&cluster)).into_iter().map(|it| it.cause).collect();
+    assert!(causes[0].contains("scheduling constraints not satisfied on 2 nodes"), "{causes:?}");
+    assert!(
+        causes[1].contains("task slow.1 is still") && causes[1].ends_with("after 5 minutes"),
+        "{causes:?}"
+    );
+}
+
+#[test]
+fn failed_update_comes_before_its_replicas() {
+    for (action, expected) in [
+        (FailureAction::Pause, "warning service web rollout > service web"),
+        (FailureAction::Rollback, "warning service web rollout"),
+    ] {
+        let mut cluster = with_bad_image(seconds(1), TaskState::Failed);
+        let id = start(&mut cluster, service_spec("web", 2));
+        let change = |spec: &mut ServiceSpec| {
+            (spec.update.failure_action, spec.update.order) = (action, UpdateOrder::StopFirst);
+            spec.task.container.image = BAD.to_owned();
+        };
+        cluster.update_service(id, change).unwrap();
+        cluster.run_for(seconds(90));
+        assert_eq!(listed(&cluster), [expected]);
+        let fix = |spec: &mut ServiceSpec| spec.task.container.image = "good:2".to_owned();
+        cluster.update_service(id, fix).unwrap();
+        cluster.run_for(seconds(90));
+        assert_eq!(listed(&cluster), [""; 0]);
+    }
+}
+
+#[test]
+fn update_that_cannot_be_placed_is_a_problem() {
+    let mut cluster = VirtualCluster::new(2, 1);
+    let id = start(&mut cluster, service_spec("web", 1));
+    let change = |spec: &mut ServiceSpec| {
+        spec.update.order = UpdateOrder::StartFirst;
+        spec.task.resources.reservations.memory_bytes = 1 << 50;
+    };
+    cluster.update_service(id, change).unwrap();
+    cluster.run_for(seconds(20));
+    assert_eq!(listed(&cluster), ["warning service web rollout"]);
+}
+
+#[test]
+fn failed_job_explains_the_service_that_waits() {
+    let mut cluster = with_bad_image(seconds(20), TaskState::Failed);
+    let mut job = bad("migrate");
+    job.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+    job.task.restart.condition = RestartCondition::None;
+    start(&mut cluster, job);
+    let mut app = service_spec("app", 1);
+    app.labels.extend([(mesh_core::label::DEPENDS_ON.to_owned(), "migrate:completed".to_owned())]);
+    cluster.create_service(app).unwrap();
+    cluster.run_for(seconds(1));
+    assert_eq!(listed(&cluster), [""; 0]);
+    cluster.run_for(seconds(20));
+    assert_eq!(listed(&cluster), ["critical service migrate job-failed > service app"]);
+}
+
+#[test]
+fn task_that_finishes_on_purpose_is_no_problem() {
+    let mut cluster = with_bad_image(seconds(1), TaskState::Complete);
+    let (mut once, mut periodic) = (bad("once"), bad("periodic"));
+    once.task.restart.condition = RestartCondition::OnFailure;
+    periodic.task.restart.delay = seconds(120);
+    start(&mut cluster, once);
+    start(&mut cluster, periodic);
+    assert_eq!(lists_during(&mut cluster, seconds(500)), [vec![]].into());
+}
+
+#[test]
+fn runtime_error_is_only_in_the_detail() {
+    let mut cluster = VirtualCluster::new(1, 1);
+    let id = start(&mut cluster, service_spec("web", 1));
+    let mut task = cluster.live(id).remove(0);
+    (task.status.state, task.status.cause) = (TaskState::Rejected, None);
+    task.status.err = "cannot mount with password=hunter2".to_owned();
+    let trouble = replicas::describe(&cluster.store, &task);
+    assert!(trouble.detail.contains("hunter2") && !trouble.cause.contains("hunter2"), "{trouble:?}");
+}

@@ -1,0 +1,194 @@
+//! The leader's periodic check for problems, which also notifies the webhook and requests the heartbeat URL.
+//!
+//! [`mesh_problems::incidents`] makes the decisions. The check and the two receivers run concurrently, so a receiver that
+//! hangs delays only its own next request.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mesh_api::status::{Problem, ProblemKind, Severity};
+use mesh_core::object::{Cluster, Monitoring};
+use mesh_core::store::{Store, Transaction, Write};
+use mesh_core::time::Timestamp;
+use mesh_problems::incidents::{Message, Tracker};
+use mesh_raft::transact;
+use mesh_rpc::clock::now;
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+
+use super::ObserveApi;
+use super::diagnostics::{self, Depth, compute, monitoring};
+use super::notifications::ReceiverKind;
+use crate::error::ApiError;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum time between two successful requests for the heartbeat URL. The next check after it makes the request.
+const HEARTBEAT_PAUSE: Duration = Duration::from_secs(55);
+/// Time between two messages to the webhook. Slack accepts one per second.
+const MESSAGE_PAUSE: Duration = Duration::from_secs(2);
+
+/// The results of this node's periodic checks. They are empty unless the node is the leader.
+#[derive(Debug, Default)]
+pub struct Monitor(Mutex<Results>);
+
+#[derive(Debug, Default)]
+struct Results {
+    tracker: Tracker,
+    last_check: Option<Check>,
+    /// The reason why the last request to a receiver has failed.
+    errors: BTreeMap<ReceiverKind, String>,
+}
+
+/// The result of one check.
+#[derive(Debug, Clone)]
+pub struct Check {
+    pub at: Timestamp,
+    pub problems: Vec<Problem>,
+}
+
+impl Monitor {
+    fn lock(&self) -> MutexGuard<'_, Results> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn tracker(&self) -> Tracker {
+        self.lock().tracker.clone()
+    }
+
+    pub(super) fn last_check(&self) -> Option<Check> {
+        self.lock().last_check.clone()
+    }
+
+    pub(super) fn error(&self, kind: ReceiverKind) -> Option<String> {
+        self.lock().errors.get(&kind).cloned()
+    }
+
+    pub(super) fn set_error(&self, kind: ReceiverKind, error: Option<String>) {
+        let errors = &mut self.lock().errors;
+        errors.remove(&kind);
+        errors.extend(error.map(|error| (kind, error)));
+    }
+
+    /// Returns a problem for each receiver whose last request has failed.
+    pub(super) fn receiver_problems(&self) -> Vec<Problem> {
+        let problem = |(receiver, error): (&ReceiverKind, &String)| {
+            let (kind, effect) = match receiver {
+                ReceiverKind::Webhook => (ProblemKind::Webhook, "notifications are not delivered"),
+                ReceiverKind::Heartbeat => (ProblemKind::Heartbeat, "the heartbeat is not delivered"),
+            };
+            Problem::new(
+                kind,
+                Severity::Warning,
+                format!("{effect}: {error}"),
+                format!("meshctl notify test {receiver}"),
+            )
+        };
+        self.lock().errors.iter().map(problem).collect()
+    }
+}
+
+/// Checks the cluster whenever this node is the leader. Never returns.
+pub(crate) async fn run(api: ObserveApi) {
+    let checked = watch::Sender::new(());
+    tokio::join!(
+        keep_checking(&api, &checked),
+        keep_notifying(&api, checked.subscribe()),
+        keep_beating(&api, checked.subscribe())
+    );
+}
+
+fn leader_store(api: &ObserveApi) -> Option<Store> {
+    api.cluster.manager().ok().filter(|it| it.peers().is_local_leader).map(|it| it.store())
+}
+
+async fn keep_checking(api: &ObserveApi, checked: &watch::Sender<()>) {
+    let mut ticks = interval(CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        if leader_store(api).is_none() {
+            *api.backend.monitor().lock() = Results::default();
+        } else if let Err(error) = check(api).await {
+            tracing::warn!(%error, "cannot check the cluster for problems");
+        } else {
+            checked.send_replace(());
+        }
+    }
+}
+
+async fn check(api: &ObserveApi) -> Result<(), ApiError> {
+    // The time of the tick is regular, unlike that of the nodes' responses.
+    let at = now();
+    let facts = diagnostics::gather(api, Depth::Passive).await?;
+    let stored = monitoring(&facts.store);
+    let problems = compute(move || mesh_problems::list(&facts)).await?;
+    let tracker = {
+        let mut results = api.backend.monitor().lock();
+        results.tracker.observe(&problems, &stored, at);
+        results.last_check = Some(Check { at, problems: problems.clone() });
+        results.tracker.clone()
+    };
+    if tracker.advance(&problems, &stored, at) != stored {
+        update(api, |stored| tracker.advance(&problems, stored, at)).await;
+    }
+    Ok(())
+}
+
+/// Returns the transaction that replaces the cluster's monitoring with `next`. It is empty if nothing changes.
+pub(super) fn replacement(cluster: &Cluster, next: Monitoring) -> Transaction {
+    let changed = (next != cluster.monitoring).then(|| Cluster { monitoring: next, ..cluster.clone() });
+    Transaction { at: now(), writes: Vec::from_iter(changed.map(|it| Write::update(it.into()))) }
+}
+
+/// Commits a change to the incidents. Returns whether that has succeeded; the next check tries again otherwise.
+async fn update(api: &ObserveApi, change: impl Fn(&Monitoring) -> Monitoring) -> bool {
+    let Ok(manager) = api.cluster.manager() else { return false };
+    let decide = |store: &Store| {
+        let transaction = store.cluster().map(|it| replacement(it, change(&it.monitoring)));
+        Ok::<_, Infallible>(((), transaction.filter(|it| !it.writes.is_empty())))
+    };
+    let result = transact(manager.as_ref(), decide).await;
+    result.inspect_err(|error| tracing::warn!(%error, "cannot record the cluster's incidents")).is_ok()
+}
+
+/// Sends `text` to the stored receiver, and records the outcome. Returns whether the receiver has accepted it.
+async fn deliver(api: &ObserveApi, kind: ReceiverKind, mut stored: Monitoring, text: &str) -> bool {
+    let Some(url) = kind.url(&mut stored).take() else { return false };
+    let error = kind.send(&url, &api.cluster.info().hostname, text).await.err();
+    // A user may have replaced the URL during the request.
+    if leader_store(api).is_none_or(|store| kind.url(&mut monitoring(&store)).as_ref() != Some(&url)) {
+        return false;
+    }
+    let monitor = api.backend.monitor();
+    if let Some(error) = error.as_ref().filter(|_| monitor.error(kind) != error) {
+        tracing::warn!(receiver = %kind, %error, "cannot deliver a notification; retrying");
+    }
+    monitor.set_error(kind, error.clone());
+    error.is_none()
+}
+
+async fn keep_notifying(api: &ObserveApi, mut checked: watch::Receiver<()>) {
+    while checked.changed().await.is_ok() {
+        while let Some(stored) = leader_store(api).map(|store| monitoring(&store))
+            && let Some(message) = Message::due(&stored)
+            && deliver(api, ReceiverKind::Webhook, stored, &message.text).await
+            && update(api, |stored| message.delivered(stored)).await
+        {
+            sleep(MESSAGE_PAUSE).await;
+        }
+    }
+}
+
+/// Requests the heartbeat URL after a successful check, so that the request proves that problems would be noticed.
+async fn keep_beating(api: &ObserveApi, mut checked: watch::Receiver<()>) {
+    let mut due = Instant::now();
+    while checked.changed().await.is_ok() {
+        if let Some(store) = leader_store(api).filter(|_| due <= Instant::now())
+            && deliver(api, ReceiverKind::Heartbeat, monitoring(&store), "").await
+        {
+            due = Instant::now() + HEARTBEAT_PAUSE;
+        }
+    }
+}

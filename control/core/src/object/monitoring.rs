@@ -1,0 +1,40 @@
+//! The part of the cluster's monitoring that has to survive a change of the leader. `mesh_problems` maintains it.
+
+use minicbor::{Decode, Encode};
+
+use crate::secret::SecretString;
+use crate::time::Timestamp;
+
+/// The receivers of notifications, and the problems that have lasted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Monitoring {
+    /// The URL that receives a message for the start and the end of each incident.
+    #[n(0)]
+    pub webhook: Option<SecretString>,
+    /// The URL that the leader requests periodically.
+    #[n(1)]
+    pub heartbeat: Option<SecretString>,
+    /// The open incidents, and those whose end has yet to be reported, oldest first.
+    #[n(2)]
+    pub incidents: Vec<Incident>,
+}
+
+/// A problem that has lasted long enough to be reported.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Incident {
+    /// The problem's kind and subject, which identify it from one check to the next.
+    #[n(0)]
+    pub key: String,
+    #[n(1)]
+    pub started_at: Timestamp,
+    #[n(2)]
+    pub ended_at: Option<Timestamp>,
+    #[n(3)]
+    pub is_critical: bool,
+    /// A description without confidential values. Its first line names the subject and the cause.
+    #[n(4)]
+    pub text: String,
+    /// Whether the webhook has received the incident in its current state.
+    #[n(5)]
+    pub is_reported: bool,
+}
