@@ -118,6 +118,9 @@ lab_part gateway-clients gateway gateway_clients::
 lab_part gateway gateway gateway
 lab_part requests requests grpc:: requests::
 lab_part dashboard browser dashboard::
+lab_part status clients status:: status_faults::loss_
+lab_part status-faults browser status_faults::faults_
+lab_part status-calm '' status_faults::
 lab_part clients clients compat:: compose discovery::
 # `make test-soak` runs this test for an hour.
 part soak with SOAK_MINUTES=0 run_tests requests "$(lab_filter soak::)" --run-ignored all

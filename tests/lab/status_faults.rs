@@ -63,7 +63,12 @@ const FAULTS_OF_SERVICES: [Fault; 9] = [
 /// Deploys the shop on three managers, with the database on n3.
 fn shop(name: &str) -> Shop {
     let options = ["--nodes", "3", "--managers", "3"];
-    Shop::with_database_on(Lab::with_env(name, &options, &[("MESHD_TLS_ADDR", "0.0.0.0")]), 3, RECIPES)
+    let lab = Lab::with_env(name, &options, &[("MESHD_TLS_ADDR", "0.0.0.0")]);
+    let shop = Shop::with_database_on(lab, 3, RECIPES);
+    // Until the database has started, the connections of the other services fail.
+    wait(&shop.lab, "the shop to be well", || shop.lab.ctl(&["status"]).code == 0);
+    thread::sleep(Duration::from_secs(35));
+    shop
 }
 
 fn subject(problem: &Value) -> String {

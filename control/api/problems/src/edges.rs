@@ -1,9 +1,10 @@
 //! Finds the edges of the service map whose requests or connections fail.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mesh_api::status::Severity::{Advice, Critical, Warning};
 use mesh_api::status::{Problem, ProblemKind as Kind, Subject, SubjectKind};
+use mesh_core::spec::ServiceMode;
 use mesh_core::store::Store;
 use mesh_traffic::{Edge, EdgeReport, History, MINUTE_SECS, Party};
 use serde::{Deserialize, Serialize};
@@ -22,6 +23,8 @@ const FAILING_ONE_IN: u64 = 20;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EdgeOutcomes {
     pub edge: Edge,
+    /// Whether the outcomes are those of requests. Otherwise, errors can pass through the edge unseen.
+    pub is_http: bool,
     /// The attempts of the last minute.
     pub minute: Outcomes,
     /// The attempts of the last [`RECENT_SECS`].
@@ -39,21 +42,17 @@ pub struct Outcomes {
     pub denied: u64,
 }
 
-/// Returns the outcomes of each edge in `history` that had attempts in the minute before `now`, in Unix seconds.
+/// Returns the outcomes of each edge in `history` that had traffic in the minute before `now`, in Unix seconds.
 pub fn outcomes(history: &History, now: u64) -> Vec<EdgeOutcomes> {
-    let period = |seconds| {
-        let edges = history.report(now, Some(seconds), |_| true).edges.into_iter();
-        edges.map(|report| (Outcomes::of(&report), report.edge))
+    let period = |seconds| history.report(now, Some(seconds), |_| true).edges.into_iter();
+    let recent: BTreeMap<_, _> = period(RECENT_SECS).map(|it| (it.edge.clone(), Outcomes::of(&it))).collect();
+    let outcomes = |report: EdgeReport| EdgeOutcomes {
+        minute: Outcomes::of(&report),
+        recent: recent.get(&report.edge).copied().unwrap_or_default(),
+        is_http: report.is_http,
+        edge: report.edge,
     };
-    let recent: BTreeMap<_, _> = period(RECENT_SECS).map(|(outcomes, edge)| (edge, outcomes)).collect();
-    let active = period(MINUTE_SECS).filter(|(minute, _)| *minute != Outcomes::default());
-    active
-        .map(|(minute, edge)| EdgeOutcomes {
-            recent: recent.get(&edge).copied().unwrap_or_default(),
-            minute,
-            edge,
-        })
-        .collect()
+    period(MINUTE_SECS).map(outcomes).collect()
 }
 
 impl Outcomes {
@@ -127,7 +126,7 @@ impl EdgeOutcomes {
     }
 
     /// Returns the finding for a failing edge. Its subject is the target, if that is a service.
-    fn failing(&self) -> Finding {
+    fn failing(&self, store: &Store) -> Finding {
         let (Edge { caller, target, port, .. }, minute) = (&self.edge, self.minute);
         let kinds = [
             ("status 5xx", minute.server_errors),
@@ -144,7 +143,11 @@ impl EdgeOutcomes {
             _ => (self.subject(), if *port == 0 { "DNS queries" } else { "attempts" }.to_owned()),
         };
         let cause = format!("{share} {what} failed in the last minute ({})", kinds.join(", "));
+        let service = target.service().and_then(|name| store.service_by_name(name));
+        let is_stopped = service.is_some_and(|it| it.spec.mode == ServiceMode::Replicated { replicas: 0 });
+        let cause = if is_stopped { format!("is scaled to 0, and {cause}") } else { cause };
         let next = match target {
+            Party::Service(name) if is_stopped => format!("meshctl service scale {name}=1"),
             Party::Service(name) if minute.server_errors > 0 => {
                 format!("meshctl service logs --tail 50 {name}")
             }
@@ -168,6 +171,7 @@ fn merged(facts: &Facts) -> Vec<EdgeOutcomes> {
     for part in facts.reports.values().flatten().flat_map(|report| &report.edges) {
         if is_known(&part.edge.caller) && is_known(&part.edge.target) {
             let add = |sum: &mut EdgeOutcomes| {
+                sum.is_http |= part.is_http;
                 sum.minute.add(part.minute);
                 sum.recent.add(part.recent);
             };
@@ -177,38 +181,57 @@ fn merged(facts: &Facts) -> Vec<EdgeOutcomes> {
     edges.into_values().collect()
 }
 
-/// Returns the nodes that should run a task of `party`.
-fn nodes_of(store: &Store, party: &Party) -> BTreeSet<Subject> {
-    let service = party.service().and_then(|name| store.service_by_name(name));
+/// Returns the nodes that should run a task of the service `name`.
+fn nodes_of(store: &Store, name: &str) -> BTreeSet<Subject> {
+    let service = store.service_by_name(name);
     let tasks = service.into_iter().flat_map(|it| store.service_tasks(it.id)).filter(|it| it.should_run());
     tasks.filter_map(|task| Some(nodes::subject(store.node(task.node?)?))).collect()
 }
 
-/// Adds the findings about edges to `findings`. A service whose own calls fail names those calls as a possible cause.
-pub(crate) fn find(facts: &Facts, findings: &mut Vec<Finding>) {
-    let mut calls = BTreeMap::<Subject, Vec<Subject>>::new();
-    for it in merged(facts) {
-        let denied = it.is_failing(|it| it.denied).then(|| it.denied());
-        let failing = it.is_failing(Outcomes::failed).then(|| it.failing());
-        for mut finding in denied.into_iter().chain(failing) {
-            if let Some(caller) = it.edge.caller.service() {
-                calls
-                    .entry(SubjectKind::Service.named(caller))
-                    .or_default()
-                    .push(finding.problem.subject.clone());
-            }
-            if finding.problem.kind == Kind::RequestsFailing {
-                finding.causes.push(finding.problem.subject.clone());
-            }
-            findings.push(finding);
+/// The calls that one service makes.
+#[derive(Default)]
+struct Calls {
+    /// The subjects of the findings about its failing edges.
+    failing: Vec<Subject>,
+    /// The services whose responses mesh cannot read.
+    unmeasured: Vec<Subject>,
+}
+
+/// Returns the failing calls of `service`, followed by those of the services from which errors can reach it unseen.
+fn failing_calls<'a>(calls: &'a BTreeMap<Subject, Calls>, service: &'a Subject) -> Vec<Subject> {
+    let (mut queue, mut seen) = (VecDeque::from([service]), BTreeSet::from([service]));
+    let mut found = Vec::new();
+    while let Some(caller) = queue.pop_front() {
+        if let Some(Calls { failing, unmeasured }) = calls.get(caller) {
+            found.extend(failing.iter().cloned());
+            queue.extend(unmeasured.iter().filter(|it| seen.insert(it)));
         }
     }
+    found
+}
+
+/// Adds the findings about edges to `findings`. A service whose own calls fail names those calls as a possible cause.
+pub(crate) fn find(facts: &Facts, findings: &mut Vec<Finding>) {
+    let mut calls = BTreeMap::<Subject, Calls>::new();
+    for it in merged(facts) {
+        let denied = it.is_failing(|it| it.denied).then(|| it.denied());
+        let failing = it.is_failing(Outcomes::failed).then(|| it.failing(&facts.store));
+        let found = Vec::from_iter(denied.into_iter().chain(failing));
+        let [caller, target] =
+            [&it.edge.caller, &it.edge.target].map(|it| Some(SubjectKind::Service.named(it.service()?)));
+        if let Some(own) = caller.map(|caller| calls.entry(caller).or_default()) {
+            own.failing.extend(found.iter().map(|it| it.problem.subject.clone()));
+            own.unmeasured.extend(target.filter(|_| !it.is_http));
+        }
+        findings.extend(found);
+    }
     let is_symptom = |kind| matches!(kind, Kind::RequestsFailing | Kind::ServiceUnhealthy | Kind::JobFailed);
-    for finding in findings.iter_mut().filter(|it| is_symptom(it.problem.kind)) {
-        let Subject { kind, name } = finding.problem.subject.clone();
-        finding.causes.extend(calls.get(&finding.problem.subject).into_iter().flatten().cloned());
-        if finding.problem.kind == Kind::RequestsFailing && kind == SubjectKind::Service {
-            finding.causes.extend(nodes_of(&facts.store, &Party::Service(name)));
+    for Finding { problem, causes, .. } in findings.iter_mut().filter(|it| is_symptom(it.problem.kind)) {
+        let is_traffic = problem.kind == Kind::RequestsFailing;
+        causes.extend(is_traffic.then(|| problem.subject.clone()));
+        causes.extend(failing_calls(&calls, &problem.subject));
+        if is_traffic {
+            causes.extend(nodes_of(&facts.store, &problem.subject.name));
         }
     }
 }

@@ -4,7 +4,7 @@ use super::*;
 use crate::edges::Outcomes;
 
 /// Returns the list for the services `web`, `app` and `db`, of which the last has no task if `is_db_down`. Each edge has
-/// a caller, a target, and its outcomes in the last minute and recently.
+/// a caller, a target, and its outcomes in the last minute and recently. An edge without outcomes is not HTTP.
 fn with_edges(is_db_down: bool, edges: &[(&str, &str, Outcomes, Outcomes)]) -> Vec<String> {
     let mut cluster = VirtualCluster::new(2, 1);
     for spec in [
@@ -18,7 +18,12 @@ fn with_edges(is_db_down: bool, edges: &[(&str, &str, Outcomes, Outcomes)]) -> V
     for (index, (caller, target, minute, recent)) in edges.iter().copied().enumerate() {
         let [caller, target] = [caller, target].map(|it| Party::Service(it.to_owned()));
         let edge = Edge { caller, target, port: 80, udp: false };
-        report(&mut facts, 1 + index as u128 % 2).edges.push(EdgeOutcomes { edge, minute, recent });
+        report(&mut facts, 1 + index as u128 % 2).edges.push(EdgeOutcomes {
+            edge,
+            is_http: minute != Outcomes::default(),
+            minute,
+            recent,
+        });
     }
     outline(&list(&facts))
 }
@@ -41,6 +46,15 @@ fn deepest_failure_is_the_cause() {
         with_edges(false, &[chain[0], ("app", "db", denied, denied)]),
         ["critical edge app -> db:80 connections-denied > service app"]
     );
+}
+
+#[test]
+fn cause_is_followed_only_through_unmeasured_edges() {
+    let all = errors(9, 0);
+    for (middle, count) in [(Outcomes::default(), 1), (errors(0, 9), 2)] {
+        let edges = [("web", "web", all, all), ("web", "app", middle, middle), ("app", "db", all, all)];
+        assert_eq!(with_edges(false, &edges).len(), count);
+    }
 }
 
 #[test]
