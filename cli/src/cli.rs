@@ -15,6 +15,7 @@ use crate::commands::{
 use crate::context::{ContextStore, DEFAULT_CONTEXT};
 use crate::endpoint::{Endpoint, tls_files_in};
 use crate::error::CliError;
+use crate::help::GroupedHelp;
 use crate::output::Output;
 use crate::suggest;
 
@@ -25,6 +26,7 @@ use crate::suggest;
     version,
     about,
     disable_help_subcommand = true,
+    grouped_help(),
     after_help = "Examples:\n  meshctl swarm init\n  meshctl service create --name web --replicas 3 -p 8080:80 mesh/whoami:1\n  meshctl service ps web\n  meshctl lab up\n  meshctl --node n2 node ls"
 )]
 pub struct Cli {

@@ -5,6 +5,7 @@
 //! in `control/api/server`.
 //!
 //! - [`cli`] defines the top-level arguments and dispatches to [`commands`], which has one module per command.
+//!   [`help`] groups the commands.
 //! - [`parse`] parses flag values, and [`mesh_compose`] reads Compose files.
 //! - [`endpoint`] connects through a Unix socket, SSH or TLS, and [`context`] stores named endpoints.
 //! - [`client`] sends requests to the daemon, and [`watch`] streams changes to cluster objects.
@@ -17,6 +18,7 @@ mod commands;
 mod context;
 mod endpoint;
 mod error;
+mod help;
 mod http;
 mod output;
 mod parse;

@@ -24,17 +24,22 @@ pub struct Output {
     pub interactive: bool,
     /// Whether standard output is a terminal, which would execute the control characters in a text.
     is_terminal: bool,
+    /// Maximum number of characters in a line of a default table.
+    width: usize,
     notes: VecDeque<String>,
 }
 
 impl Output {
     /// Returns the standard output and standard error of this process.
     pub fn standard() -> Self {
+        let columns = std::env::var("COLUMNS").ok().and_then(|text| text.parse().ok());
+        let columns = columns.or_else(|| crate::terminal::size().map(|[_, columns]| usize::from(columns)));
         Self {
             out: Box::new(io::stdout()),
             err: Box::new(io::stderr()),
             interactive: io::stdout().is_terminal() && io::stderr().is_terminal(),
             is_terminal: io::stdout().is_terminal(),
+            width: columns.unwrap_or(0).max(table::WIDTH),
             notes: VecDeque::new(),
         }
     }
@@ -47,6 +52,7 @@ impl Output {
             err: Box::new(err),
             interactive: false,
             is_terminal: false,
+            width: table::WIDTH,
             notes: VecDeque::new(),
         }
     }

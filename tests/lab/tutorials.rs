@@ -125,7 +125,8 @@ impl Replay {
         };
         let mut command = Command::new(program);
         command.arg("-H").arg(format!("unix://{}", self.lab.socket(node).display())).args(&words[1..]);
-        command.current_dir(DIR);
+        // Swarm's tables have one line per row, whatever their width.
+        command.current_dir(DIR).env("COLUMNS", "250");
         match input {
             Some(keys) if words.iter().any(|word| word == "-it") => terminal::run_typed(command, keys),
             input => terminal::run(command, input),

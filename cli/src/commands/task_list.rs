@@ -13,10 +13,7 @@ use crate::error::CliError;
 use crate::output::Output;
 use crate::output::list::{ListArgs, Listing, Row};
 use crate::output::natural_order::natural_order;
-use crate::output::text::{ago, ellipsis, short_id, title};
-
-/// Maximum number of characters of an error in the table, unless `--no-trunc` is set.
-const ERROR_WIDTH: usize = 30;
+use crate::output::text::{ago, short_id, title};
 
 /// Flags that `service ps`, `node ps` and `stack ps` share.
 #[derive(Debug, Clone, Args)]
@@ -151,8 +148,7 @@ fn row(task: &Task, name: String, names: &Names, args: &ListArgs, now: Timestamp
         task.spec.container_spec.as_ref().map(|container| container.image.clone()).unwrap_or_default();
     let error = match task.status.err.as_str() {
         "" => String::new(),
-        error if no_trunc => format!("\"{error}\""),
-        error => format!("\"{}\"", ellipsis(error, ERROR_WIDTH)),
+        error => format!("\"{error}\""),
     };
     let describe = |port: &PortConfig| {
         let is_private = names.specs.get(&task.service_id).is_some_and(|spec| spec.is_loopback_only(port));
@@ -223,10 +219,11 @@ mod tests {
         let text = shown(tasks, &ListArgs::default());
         assert_eq!(
             text,
-            "ID             NAME        IMAGE           NODE      DESIRED STATE   CURRENT STATE           ERROR                              PORTS\n\
-             caaaaaaaaaaa   web.1       mesh/whoami:1   n1        Running         Running 4 seconds ago                                      \n\
-             aaaaaaaaaaaa    \\_ web.1   mesh/whoami:1   n1        Shutdown        Failed 8 seconds ago    \"task: non-zero exit (137) and…\"   \n\
-             baaaaaaaaaaa   web.2       mesh/whoami:1   n1        Running         Running 8 seconds ago                                      \n"
+            "ID            NAME       IMAGE          NODE  DESIRED STATE  CURRENT STATE          ERROR  PORTS\n\
+             caaaaaaaaaaa  web.1      mesh/whoami:1  n1    Running        Running 4 seconds ago         \n\
+             aaaaaaaaaaaa   \\_ web.1  mesh/whoami:1  n1    Shutdown       Failed 8 seconds ago          \n    \
+             ERROR: \"task: non-zero exit (137) and much more\"\n\
+             baaaaaaaaaaa  web.2      mesh/whoami:1  n1    Running        Running 8 seconds ago         \n"
         );
     }
 

@@ -114,11 +114,13 @@ impl Row {
 }
 
 impl Listing<'_> {
-    /// Prints the list in the format selected by `--quiet` and `--format`.
+    /// Prints the list in the format selected by `--quiet` and `--format`. Only the default table is fitted to the
+    /// terminal.
     pub fn show(self, args: &ListArgs, output: &mut Output) -> Result<(), CliError> {
         match args.format.as_deref() {
             None | Some("table") if args.quiet => self.show_quiet(output),
-            None | Some("table" | "") => self.show_table(output),
+            None if !args.no_trunc => Ok(output.raw(&table::fit(self.cells(), output.width))?),
+            None | Some("table" | "") => Ok(output.raw(&table::render(self.cells()))?),
             Some("json") => self.show_json(output),
             Some(format) => match format.strip_prefix("table ") {
                 Some(template) => self.show_columns(template, output),
@@ -135,14 +137,15 @@ impl Listing<'_> {
         Ok(())
     }
 
-    fn show_table(self, output: &mut Output) -> Result<(), CliError> {
+    /// Returns the header and the rows of the default table.
+    fn cells(&self) -> Vec<Vec<String>> {
         let heading = |column: &&str| {
             let found = self.fields.iter().find(|(field, _)| field == column);
             found.map(|(_, heading)| (*heading).to_owned()).unwrap_or_default()
         };
         let header = self.columns.iter().map(heading).collect();
         let rows = self.rows.iter().map(|row| self.columns.iter().map(|column| row.cell(column)).collect());
-        Ok(output.raw(&table::render(std::iter::once(header).chain(rows)))?)
+        std::iter::once(header).chain(rows).collect()
     }
 
     fn show_json(self, output: &mut Output) -> Result<(), CliError> {

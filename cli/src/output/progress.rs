@@ -9,7 +9,7 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use mesh_api::mesh::ReplicaProgress;
 
 use super::Output;
-use super::text::{ellipsis, plural, printable};
+use super::text::{plural, printable};
 
 /// Maximum number of tasks for which individual progress lines are shown.
 const MAX_TASK_LINES: usize = 20;
@@ -33,9 +33,6 @@ const STATES: [(&str, usize); 9] = [
 /// The step of the `running` state, at which a task's progress bar is full.
 const RUNNING: usize = 9;
 const COMPLETE: usize = 10;
-
-/// Maximum number of characters of an error in a progress line on a terminal.
-const ERROR_WIDTH: usize = 75;
 
 /// A snapshot of a service's progress, ready for display.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -82,7 +79,7 @@ impl Progress {
         }
         match &mut self.screen {
             Some(screen) => {
-                let tasks = task_lines(&view.tasks, view.rolling_back, ERROR_WIDTH);
+                let tasks = task_lines(&view.tasks, view.rolling_back);
                 let lines = view.summary.iter().cloned().chain(tasks);
                 screen.show(lines.map(|line| format!("{}{line}", self.prefix)).collect());
             }
@@ -166,22 +163,21 @@ fn line_bar() -> ProgressBar {
 }
 
 /// Formats one line per task, or one line per distinct error if there are more than [`MAX_TASK_LINES`] tasks.
-fn task_lines(tasks: &[ReplicaProgress], rolling_back: bool, width: usize) -> Vec<String> {
+fn task_lines(tasks: &[ReplicaProgress], rolling_back: bool) -> Vec<String> {
     if tasks.len() <= MAX_TASK_LINES {
-        return tasks.iter().map(|task| task_line(task, rolling_back, width)).collect();
+        return tasks.iter().map(|task| task_line(task, rolling_back)).collect();
     }
     let mut errors: BTreeMap<String, u64> = BTreeMap::new();
     for task in tasks.iter().filter(|task| !task.error.is_empty()) {
         *errors.entry(printable(&task.error)).or_default() += 1;
     }
-    let line = |(error, count)| format!("{}: {}", plural(count, "task"), ellipsis(error, width));
-    errors.iter().map(|(error, count)| line((error, *count))).collect()
+    errors.iter().map(|(error, count)| format!("{}: {error}", plural(*count, "task"))).collect()
 }
 
-fn task_line(task: &ReplicaProgress, rolling_back: bool, width: usize) -> String {
+fn task_line(task: &ReplicaProgress, rolling_back: bool) -> String {
     let ReplicaProgress { label, state, error } = task;
     if !error.is_empty() {
-        return format!("{label}: {}", ellipsis(&printable(error), width));
+        return format!("{label}: {}", printable(error));
     }
     let Some((_, done)) = STATES.iter().find(|(known, _)| known == state) else {
         return format!("{label}: {state:<9}");
@@ -210,7 +206,7 @@ mod tests {
 
     #[test]
     fn task_progress_line_contains_progress_bar_or_error() {
-        let line = |task: &ReplicaProgress| task_line(task, false, ERROR_WIDTH);
+        let line = |task: &ReplicaProgress| task_line(task, false);
         assert_eq!(line(&task("1/5", "running", "")), format!("1/5: running   [{}>]", "=".repeat(50)));
         assert_eq!(line(&task("1/5", "complete", "")), format!("1/5: complete  [{}>]", "=".repeat(50)));
         assert_eq!(line(&task(" 3/12", "new", "")), format!(" 3/12: new       [=====>{}]", " ".repeat(45)));
@@ -219,17 +215,17 @@ mod tests {
             "2/3: no suitable node (1 node not available for new tasks)"
         );
         assert_eq!(line(&task("2/3", "failed", "")), "2/3: failed   ");
-        let back = |state| task_line(&task("1/1", state, ""), true, ERROR_WIDTH);
+        let back = |state| task_line(&task("1/1", state, ""), true);
         assert_eq!(back("running"), format!("1/1: running   [>{}]", " ".repeat(50)));
         assert_eq!(back("new"), format!("1/1: new       [{}>      ]", "=".repeat(44)));
-        assert_eq!(line(&task("2/3", "failed", &"x".repeat(90))).chars().count(), 5 + ERROR_WIDTH);
+        assert_eq!(line(&task("2/3", "failed", &"x".repeat(90))).chars().count(), 95);
     }
 
     #[test]
     fn progress_output_has_one_line_per_error_if_there_are_many_tasks() {
         let mut tasks = vec![task("1/21", "running", ""), task("2/21", "failed", "crashed")];
         tasks.extend((3..=21).map(|at| task(&format!("{at}/21"), "pending", "no suitable node")));
-        assert_eq!(task_lines(&tasks, false, ERROR_WIDTH), ["1 task: crashed", "19 tasks: no suitable node"]);
+        assert_eq!(task_lines(&tasks, false), ["1 task: crashed", "19 tasks: no suitable node"]);
     }
 
     #[test]

@@ -16,13 +16,17 @@ use crate::output::text::{short_duration, title};
 /// Arguments of `meshctl node ls`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "PATH, ROUND TRIP, MTU and ENCRYPTED describe the last known path from the manager that is marked \
-         with *. `meshctl doctor` checks the paths between all nodes.\n\n\
-         Examples:\n  meshctl node ls\n  meshctl node ls --filter role=worker --format '{{.Hostname}} {{.Path}}'"
+    after_help = "--paths shows the last known paths from the connected manager. `meshctl doctor` checks the paths \
+         between all nodes.\n\n\
+         Examples:\n  meshctl node ls\n  meshctl node ls --paths\n  \
+         meshctl node ls --filter role=worker --format '{{.Hostname}} {{.Path}}'"
 )]
 pub struct LsArgs {
     #[command(flatten)]
     list: ListArgs,
+    /// Show the network path to each node, with its round-trip time, MTU and encryption
+    #[arg(long, conflicts_with_all = ["format", "quiet"])]
+    paths: bool,
 }
 
 const FIELDS: &[(&str, &str)] = &[
@@ -44,32 +48,29 @@ const FIELDS: &[(&str, &str)] = &[
 ];
 
 /// The default columns, starting with Docker's. The last is shown only if a node has a zone.
-const COLUMNS: &[&str] = &[
-    "Marked",
-    "Hostname",
-    "Status",
-    "Availability",
-    "ManagerStatus",
-    "EngineVersion",
-    "Path",
-    "RoundTrip",
-    "MTU",
-    "Encrypted",
-    "Zone",
-];
+const COLUMNS: &[&str] =
+    &["Marked", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion", "Zone"];
+/// The columns of `--paths`. The last is shown only if a node has a zone.
+const PATH_COLUMNS: &[&str] = &["Hostname", "Status", "Path", "RoundTrip", "MTU", "Encrypted", "Zone"];
 
 /// Lists nodes, sorted by hostname.
 pub async fn run(args: &LsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let nodes = client.nodes(&args.list.filters()).await?;
     let swarm = client.info().await?.swarm;
-    // The discovery socket denies this endpoint. The paths are then shown as unknown.
-    let paths: Vec<PeerPath> = client.http().get("/mesh/v1/paths").await.unwrap_or_default();
-    listing(nodes, &paths, &swarm.node_id, swarm.cluster.as_ref().map(|cluster| &cluster.tls_info))
+    let paths: Vec<PeerPath> = match &args.list.format {
+        _ if args.paths => client.http().get("/mesh/v1/paths").await?,
+        // The discovery socket denies this endpoint. The paths are then shown as unknown.
+        Some(_) => client.http().get("/mesh/v1/paths").await.unwrap_or_default(),
+        None => Vec::new(),
+    };
+    let columns = if args.paths { PATH_COLUMNS } else { COLUMNS };
+    listing(nodes, columns, &paths, &swarm.node_id, swarm.cluster.as_ref().map(|cluster| &cluster.tls_info))
         .show(&args.list, output)
 }
 
 fn listing(
     mut nodes: Vec<Node>,
+    columns: &'static [&'static str],
     paths: &[PeerPath],
     own: &str,
     cluster_tls: Option<&TlsInfo>,
@@ -80,7 +81,7 @@ fn listing(
     });
     let has_zones = nodes.iter().any(|node| node.spec.labels.contains_key(ZONE));
     let rows = nodes.into_iter().map(|node| row(node, paths, own, cluster_tls)).collect();
-    Listing { fields: FIELDS, columns: &COLUMNS[..COLUMNS.len() - usize::from(!has_zones)], rows }
+    Listing { fields: FIELDS, columns: &columns[..columns.len() - usize::from(!has_zones)], rows }
 }
 
 fn row(node: Node, paths: &[PeerPath], own: &str, cluster_tls: Option<&TlsInfo>) -> Row {
@@ -130,7 +131,7 @@ mod tests {
     use crate::tests::captured;
 
     #[test]
-    fn node_table_starts_with_docker_columns() {
+    fn node_table_matches_docker_columns() {
         let nodes = r#"[{"ID":"bbbbbbbbbbbbbbbbbbbbbbbbb","Description":{"Hostname":"n2","Engine":{"EngineVersion":"0.1.0"}},
             "Spec":{"Availability":"drain"},"Status":{"State":"down"}},
             {"ID":"aaaaaaaaaaaaaaaaaaaaaaaaa","Description":{"Hostname":"n1","Engine":{"EngineVersion":"0.1.0"}},
@@ -138,16 +139,13 @@ mod tests {
             "Reachability":"reachable"}}]"#;
         let nodes: Vec<Node> = decode(nodes.as_bytes()).unwrap();
         let text = captured(|output| {
-            listing(nodes, &[], "aaaaaaaaaaaaaaaaaaaaaaaaa", None).show(&ListArgs::default(), output)
+            listing(nodes, COLUMNS, &[], "aaaaaaaaaaaaaaaaaaaaaaaaa", None).show(&ListArgs::default(), output)
         });
         assert_eq!(
             text,
-            "ID                            HOSTNAME   STATUS    AVAILABILITY   MANAGER STATUS   ENGINE VERSION   \
-             PATH      ROUND TRIP   MTU       ENCRYPTED\n\
-             aaaaaaaaaaaaaaaaaaaaaaaaa *   n1         Ready     Active         Leader           0.1.0            \
-             -         -            -         -\n\
-             bbbbbbbbbbbbbbbbbbbbbbbbb     n2         Down      Drain                           0.1.0            \
-             unknown   -            -         unknown\n"
+            "ID                            HOSTNAME   STATUS    AVAILABILITY   MANAGER STATUS   ENGINE VERSION\n\
+             aaaaaaaaaaaaaaaaaaaaaaaaa *   n1         Ready     Active         Leader           0.1.0\n\
+             bbbbbbbbbbbbbbbbbbbbbbbbb     n2         Down      Drain                           0.1.0\n"
         );
     }
 
@@ -156,9 +154,11 @@ mod tests {
         let nodes = decode(br#"[{"ID":"a","Spec":{"Labels":{"mesh.zone":"home"}}}]"#).unwrap();
         let path = br#"{"PeerID":"a","Route":"Relayed","Relay":"n1","RoundTrip":2000000,"MTU":1400,"EncryptsAll":true}"#;
         let paths = [serde_json::from_slice(path).unwrap()];
-        let text = captured(|output| listing(nodes, &paths, "", None).show(&ListArgs::default(), output));
+        let text = captured(|output| {
+            listing(nodes, PATH_COLUMNS, &paths, "", None).show(&ListArgs::default(), output)
+        });
         let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(words.ends_with("ZONE a relayed via n1 2.000ms 1400 yes home"), "{text}");
+        assert!(words.ends_with("ZONE relayed via n1 2.000ms 1400 yes home"), "{text}");
     }
 
     #[test]
@@ -168,7 +168,7 @@ mod tests {
         let nodes: Vec<Node> = decode(nodes.as_bytes()).unwrap();
         let args = ListArgs { quiet: true, ..ListArgs::default() };
         assert_eq!(
-            captured(|output| listing(nodes, &[], "", None).show(&args, output)),
+            captured(|output| listing(nodes, COLUMNS, &[], "", None).show(&args, output)),
             "n1id\nn2id\nn10id\n"
         );
     }
@@ -179,8 +179,9 @@ mod tests {
             {"ID":"c","Description":{"TLSInfo":{"TrustRoot":"old"}}}]"#;
         let tls = TlsInfo { trust_root: "new".to_owned(), ..TlsInfo::default() };
         let args = ListArgs { format: Some("{{.TLSStatus}}".to_owned()), ..ListArgs::default() };
-        let text =
-            captured(|output| listing(decode(nodes).unwrap(), &[], "", Some(&tls)).show(&args, output));
+        let text = captured(|output| {
+            listing(decode(nodes).unwrap(), COLUMNS, &[], "", Some(&tls)).show(&args, output)
+        });
         assert_eq!(text, "Unknown\nReady\nNeeds Rotation\n");
     }
 }
