@@ -277,6 +277,11 @@ impl Dataplane {
         self.probes.results.clone()
     }
 
+    /// Returns the last applied state, or `None` before the first call to [`Dataplane::apply`].
+    pub fn applied_state(&self) -> Option<Arc<DesiredState>> {
+        self.applied.borrow().state.clone()
+    }
+
     /// Returns the VIPs and published ports of the last applied state, with their backends.
     pub fn vips(&self) -> Vec<VipView> {
         self.applied.borrow().state.as_deref().map(vips::vips).unwrap_or_default()

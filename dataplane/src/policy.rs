@@ -12,8 +12,8 @@ use aya::programs::ProgramFd;
 use mesh_abi::conntrack::{TCP, UDP};
 use mesh_abi::map;
 use mesh_abi::policy::{
-    AUDITED, CounterKey, DENIED, HEADER_BITS, KEY_DATA_LEN, MAX_RANGES, PolicyQuery, PortRange, RuleEntry,
-    RuleKey, SAME_SERVICE, Scope, UNKNOWN_ENDPOINT, UNRESTRICTED, peer_key,
+    AUDITED, CounterKey, DENIED, HEADER_BITS, KEY_DATA_LEN, MAX_RANGES, PeerKey, PolicyQuery, PortRange,
+    RuleEntry, RuleKey, SAME_SERVICE, Scope, UNKNOWN_ENDPOINT, UNRESTRICTED, peer_key,
 };
 use mesh_policy::{GATEWAY, Label, Peer, Policy, RANGES_PER_PEER_MAX, Rule, RuleList};
 pub use mesh_policy::{PolicyCount, Verdict};
@@ -302,10 +302,19 @@ pub(crate) fn counts(pins: &Pins, state: &DesiredState) -> Result<Vec<PolicyCoun
 pub enum Counterpart {
     /// The task with this endpoint connects to the local task.
     Caller(EndpointId),
+    /// A task of the service with this key connects to the local task. The service needs no endpoint.
+    Service(PeerKey),
     /// A client with the address `source` connects to a published port at the node address `requested`.
     Client { source: Ipv4Addr, requested: Ipv4Addr },
     /// The local task connects to this address outside the cluster.
     Destination(Ipv4Addr),
+}
+
+impl Counterpart {
+    /// Returns the [`Counterpart::Service`] for the service `name`.
+    pub fn service(name: &str) -> Self {
+        Self::Service(peer_key(&mesh_policy::service_key(name)))
+    }
 }
 
 /// A hypothetical connection to or from a local task.
@@ -328,6 +337,7 @@ impl Connection {
             PolicyQuery { endpoint: self.endpoint, port: self.port, protocol, ..PolicyQuery::default() };
         let (labels, query): (&[Label], _) = match self.counterpart {
             Counterpart::Caller(caller) => (&[Label::Allow], PolicyQuery { caller, ..base }),
+            Counterpart::Service(_service) => (&[Label::Allow], base),
             Counterpart::Client { source, requested } => (
                 &[Label::Allow, Label::Clients],
                 PolicyQuery { src: source.into(), dst: requested.into(), ..base },

@@ -105,6 +105,7 @@ tmpfs=false lab_part disks '' backup:: disks:: recovery:: state_files::
 tmpfs=false lab_part volumes '' volume
 lab_part updates clients proxies:: updates::
 lab_part hold clients hold::
+lab_part explain '' explain_traffic::
 lab_part releases clients releases::
 lab_part canaries '' canary::
 lab_part canary-matrix clients canary_matrix::

@@ -39,6 +39,7 @@ mod doctor;
 mod egress;
 mod encryption;
 mod explain;
+mod explain_traffic;
 mod failover;
 mod firewall;
 mod flow_budgets;

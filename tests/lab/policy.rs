@@ -160,9 +160,14 @@ fn explain_reports_first_failed_check() {
     let filter = "nft 'add table ip test; add chain ip test in { type filter hook input priority 0; }; \
                   add rule ip test in udp dport 4789 drop'";
     lab.lab(&["exec", "n2", "--", "sh", "-c", filter]).ok();
+    let degraded = lab.ctl(&["explain", "app", "web:80"]);
     assert!(
-        explain(&lab, "app", "web:80").starts_with("FAILED path n1 cannot reach n2: no response on 4789/udp")
+        degraded.code == 1 && degraded.stdout.contains("n1 to n2: no response on 4789/udp"),
+        "{degraded:?}"
     );
+    lab.fault(&["partition", "n1", "n2"]);
+    lab.wait_node_status(2, "down");
+    assert!(explain(&lab, "app", "web:80").starts_with("FAILED backends web has no running"));
 }
 
 #[test]

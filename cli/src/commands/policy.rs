@@ -28,17 +28,19 @@ pub enum Verb {
 /// Arguments of `meshctl explain`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Checks DNS, the network, the backends, the path between the nodes, network policy and the \
-                        listening socket. For a URL, also checks the gateways, the route and the certificate. Exits \
-                        with status 1 at the first check that fails.\n\nExamples:\n  \
+    after_help = "Checks DNS, the network, the backends that the node uses, the path between the nodes, network policy, \
+                        recent failures and the listening socket. For a URL, also checks the gateways and their ports, \
+                        the route and the certificate. A step that could not be tested is marked 'not checked'. Exits \
+                        with status 1 if all or some connections fail, or if the source's node does not respond.\n\n\
+                        Examples:\n  \
                         meshctl explain https://shop.example.com/cart\n  \
                         meshctl explain 203.0.113.7 https://shop.example.com/admin\n  \
                         meshctl explain app db:5432\n  meshctl explain app api.example.com:443\n  \
                         meshctl explain 203.0.113.7 web:8080\n  meshctl explain app.1 10.248.1.9:53/udp"
 )]
 pub struct ExplainArgs {
-    /// Source of the connection: a service, a task, or the IPv4 address of a task or external client. A URL needs no
-    /// source
+    /// Source of the connection: a service, a job, a task, or the IPv4 address of a task or external client. A URL
+    /// needs no source
     #[arg(value_name = "SOURCE|URL")]
     source: String,
     /// Destination name or address, with a port. If the source is an external client, specify a service or node and a
@@ -110,20 +112,13 @@ pub async fn explain(args: &ExplainArgs, client: &Client, output: &mut Output) -
         output.json(&serde_json::to_value(&checks).map_err(|error| CliError::Output(error.into()))?)?;
     } else {
         let width = checks.iter().map(|it| it.check.len()).fold(9, usize::max);
-        for ConnectionCheck { check, passed, detail, fix } in &checks {
-            output.line(&printable(&format!(
-                "{:<7} {check:<width$} {detail}",
-                match (passed, fix.is_empty()) {
-                    (true, true) => "ok",
-                    (true, false) => "note",
-                    (false, _) if check == ConnectionCheck::HOLD => "HELD",
-                    (false, _) => "FAILED",
-                }
-            )))?;
+        let indent = checks.iter().map(|it| it.status.text().len()).fold(7, usize::max);
+        for ConnectionCheck { check, status, detail, fix } in &checks {
+            output.line(&printable(&format!("{:<indent$} {check:<width$} {detail}", status.text())))?;
             if !fix.is_empty() {
-                output.line(&printable(&format!("{:<7} {:<width$} {fix}", "", "fix:")))?;
+                output.line(&printable(&format!("{:<indent$} {:<width$} {fix}", "", "fix:")))?;
             }
         }
     }
-    if checks.iter().all(|check| check.passed) { Ok(()) } else { Err(CliError::AlreadyReported) }
+    if checks.iter().any(|check| check.status.is_failure()) { Err(CliError::AlreadyReported) } else { Ok(()) }
 }

@@ -9,7 +9,7 @@ use mesh_api::human::{printable, short_task_name};
 use mesh_api::map::{ClusterUsage, EdgeRequests, MapEdge, ServiceMap};
 use mesh_api::mesh::{Diagnostics, Flow, PathRoute, PeerPath, Rollout, Vip};
 use mesh_api::percent_encode;
-use mesh_api::policy::ConnectionCheck;
+use mesh_api::policy::{CheckStatus, ConnectionCheck};
 
 use super::widgets::{
     self, Query, age, badge, bytes, edge_query, empty, meter, optional, replicas, table, text, tile,
@@ -322,9 +322,15 @@ pub async fn explain(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
         format!("/mesh/v1/explain?source={}&target={}", percent_encode(&source), percent_encode(&target));
     let checks: Vec<ConnectionCheck> = daemon.get(&path).await?;
     Ok(html! {
-        ul.checks { @for ConnectionCheck { check, passed, detail, fix } in &checks {
+        ul.checks { @for ConnectionCheck { check, status, detail, fix } in &checks {
             li {
-                (badge(if *passed { Health::Good } else { Health::Failing }, &format!("{} {check}", if *passed { "✓" } else { "✗" })))
+                @let (health, sign) = match status {
+                    CheckStatus::Ok | CheckStatus::Note => (Health::Good, "✓"),
+                    CheckStatus::Degraded => (Health::Degraded, "!"),
+                    CheckStatus::Held | CheckStatus::Failed => (Health::Failing, "✗"),
+                    CheckStatus::Aborted | CheckStatus::NotChecked => (Health::Unknown, "not checked:"),
+                };
+                (badge(health, &format!("{sign} {check}")))
                 div { (detail) @if !fix.is_empty() { pre { "Fix: " (fix) } } }
             }
         } }

@@ -42,7 +42,9 @@ use crate::error::{ApiError, conflict};
 use crate::http::owner::Owner;
 use crate::http::response;
 use crate::http::transfer::chunks;
-use crate::observe::{ObserveApi, capture, diagnostics, dns, flows, policy, traffic, usage};
+use crate::observe::{
+    ObserveApi, backends, capture, diagnostics, dns, flows, gateway_ports, policy, traffic, usage,
+};
 
 /// Time between two samples of a container's resource usage.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -218,10 +220,11 @@ impl Node for NodeService {
 
     async fn resolve(&self, request: Request<ResolveRequest>) -> Reply<Document> {
         let ResolveRequest { container, name, record_type } = request.into_inner();
-        let (_, found) = find(&self.docker, &container).await?;
-        document(
-            &dns::resolve_name(&self.observe, Some(found.launch.id.to_string()), &name, &record_type).await?,
-        )
+        let task = match container.as_str() {
+            "" => None,
+            container => Some(find(&self.docker, container).await?.1.launch.id.to_string()),
+        };
+        document(&dns::resolve_name(&self.observe, task, &name, &record_type).await?)
     }
 
     async fn capture(&self, request: Request<CaptureRequest>) -> Reply<Self::CaptureStream> {
@@ -345,8 +348,12 @@ impl Node for NodeService {
         document(&self.observe.backend.policy_counts().await?)
     }
 
-    async fn hold(&self, request: Request<Document>) -> Reply<Document> {
-        document(&self.observe.backend.hold_seconds(decode(request.get_ref())?).await?)
+    async fn backends(&self, request: Request<Document>) -> Reply<Document> {
+        document(&backends::local(&self.observe, decode(request.get_ref())?).await?)
+    }
+
+    async fn test_ports(&self, request: Request<Document>) -> Reply<Document> {
+        document(&gateway_ports::connect_all(decode(request.get_ref())?).await)
     }
 
     async fn check_connection(&self, request: Request<CheckConnectionRequest>) -> Reply<Document> {

@@ -3,11 +3,13 @@
 //! These handlers have no control over the node's runtime or membership. Flow lists and captures report when they omit
 //! data.
 
+pub mod backends;
 pub(crate) mod capture;
 pub mod diagnostics;
 pub(crate) mod dns;
 pub(crate) mod explain;
 pub mod flows;
+pub(crate) mod gateway_ports;
 pub mod metrics;
 pub(crate) mod nodes;
 pub mod paths;
@@ -31,8 +33,10 @@ use mesh_dataplane::Dataplane;
 use mesh_dns::question::{Explanation, Question};
 use mesh_manager::convergence::ConvergenceStatus;
 use mesh_policy::PolicyCount;
+use mesh_proxy::forward::Upstream;
 use tokio::sync::watch::Receiver;
 
+use self::backends::Frontend;
 use self::flows::query::FlowQuery;
 use self::metrics::Metrics;
 use crate::cluster::ClusterBackend;
@@ -62,8 +66,9 @@ pub trait ObserveBackend: Send + Sync + 'static {
     /// Returns the VIPs and published ports in this node's dataplane, with their backends.
     async fn vips(&self) -> Result<Vec<Vip>, ApiError>;
 
-    /// Returns the seconds for which this node still holds new connections to a service, or 0.
-    async fn hold_seconds(&self, query: HoldQuery) -> Result<u64, ApiError>;
+    /// Returns the tasks to which the gateway or the request proxy sends the requests for `frontend`, or `None` if no
+    /// proxy on this node serves it.
+    async fn upstream(&self, frontend: &Frontend) -> Option<Upstream>;
 
     /// Returns the flows that this node's dataplane currently tracks and that match `query`.
     async fn flows(&self, query: FlowQuery) -> Result<Vec<Flow>, ApiError>;
@@ -104,12 +109,4 @@ pub(crate) struct ObserveApi {
     pub backend: Arc<dyn ObserveBackend>,
     /// A flag that becomes `true` when the server shuts down, which ends the streaming responses.
     pub closing: Receiver<bool>,
-}
-
-/// The subject of [`ObserveBackend::hold_seconds`].
-#[derive(Debug, Clone, Copy, serde::Serialize, serde::Deserialize)]
-pub struct HoldQuery {
-    pub service: mesh_core::id::ServiceId,
-    /// Whether the connections go to a port in host mode.
-    pub is_host_port: bool,
 }

@@ -46,20 +46,49 @@ pub struct PolicyRule {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ConnectionCheck {
-    /// The name of the check: `dns`, `network`, `backends`, `path`, `policy` or `listener`. A URL also has
-    /// `gateway`, `route` and `certificate`. `hold` replaces a failed check while the connection would wait for a task.
+    /// The name of the check: `dns`, `network`, `backends`, `path`, `policy`, `listener` or `history`. A URL also has
+    /// `gateway`, `firewall`, `route` and `certificate`. `hold` replaces a failed check while the connection would wait
+    /// for a task.
     pub check: String,
-    /// Whether the check passed.
-    pub passed: bool,
+    /// The outcome of the check.
+    pub status: CheckStatus,
     /// The finding, as human-readable text.
     pub detail: String,
-    /// A suggested command or configuration change that fixes or diagnoses a failed check. For a check that passed, it
-    /// is advice about something that may still stop some clients.
+    /// A suggested command or configuration change that fixes or diagnoses the finding.
     #[serde(skip_serializing_if = "blank")]
     pub fix: String,
 }
 
-impl ConnectionCheck {
-    /// The name of the check that reports a held connection.
-    pub const HOLD: &str = "hold";
+/// The outcome of a connection check: `Ok`, `Note` (something may stop some clients), `Degraded` (some traffic fails),
+/// `Held`, `Failed`, `NotChecked`, or `Aborted` (the node at which the connection starts did not respond).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum CheckStatus {
+    Ok,
+    Note,
+    Degraded,
+    Held,
+    Failed,
+    Aborted,
+    #[default]
+    #[serde(other)]
+    NotChecked,
+}
+
+impl CheckStatus {
+    /// Returns the word that `meshctl explain` prints.
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Note => "note",
+            Self::Degraded => "DEGRADED",
+            Self::Held => "HELD",
+            Self::Failed => "FAILED",
+            Self::Aborted | Self::NotChecked => "not checked",
+        }
+    }
+
+    /// Returns whether `meshctl explain` exits with status 1.
+    pub fn is_failure(self) -> bool {
+        matches!(self, Self::Degraded | Self::Held | Self::Failed | Self::Aborted)
+    }
 }

@@ -11,7 +11,6 @@ use mesh_agent::helpers::proxy_reports;
 use mesh_agent::helpers::request_proxy::bypass_advice;
 use mesh_agent::host::image_gc::FetchedImages;
 use mesh_agent::host::node_description::hostname;
-use mesh_agent::network::facts::HoldScope;
 use mesh_agent::network::recorder::TrafficRecorder;
 use mesh_api::engine::system::MapUsage;
 use mesh_api::mesh::{Counters, Diagnostics, DnsQueryRecord, Flow, PeerPath, Vip};
@@ -21,11 +20,12 @@ use mesh_api_server::backend::{
 };
 use mesh_api_server::engine::{Engine, SharedNetwork};
 use mesh_api_server::error::ApiError;
+use mesh_api_server::observe::backends::Frontend;
 use mesh_api_server::observe::diagnostics;
 use mesh_api_server::observe::flows::query::FlowQuery;
 use mesh_api_server::observe::flows::{node as flows, requests};
 use mesh_api_server::observe::metrics::Metrics;
-use mesh_api_server::observe::{HoldQuery, paths, view};
+use mesh_api_server::observe::{paths, view};
 use mesh_api_server::standalone::StandaloneContainers;
 use mesh_core::encryption::Stage;
 use mesh_core::engine_info::GatewayStatus;
@@ -38,6 +38,7 @@ use mesh_dns::stats::Stats;
 use mesh_manager::convergence::ConvergenceStatus;
 use mesh_manager::forward::LeaderClient;
 use mesh_manager::node_clients::NodeClients;
+use mesh_proxy::forward::Upstream;
 use mesh_raft::ForcedCluster;
 use mesh_rpc::proto::AttachRequest;
 use mesh_runtime::Runtime;
@@ -215,9 +216,15 @@ impl ObserveBackend for Daemon {
         Ok(view::vips(self.dataplane()?.vips(), store(self).as_ref()))
     }
 
-    async fn hold_seconds(&self, query: HoldQuery) -> Result<u64, ApiError> {
-        let scope = if query.is_host_port { HoldScope::Node } else { HoldScope::Cluster };
-        Ok(view::hold_seconds(self.member()?.agent().hold_deadline(query.service, scope).await))
+    async fn upstream(&self, frontend: &Frontend) -> Option<Upstream> {
+        let member = self.member().ok()?;
+        match *frontend {
+            Frontend::Gateway { ref service } => member.gateway().upstream(service).await,
+            Frontend::Address { vni, address, port, udp: false, .. } => {
+                member.request_proxy().upstream(vni, address, port).await
+            }
+            _ => None,
+        }
     }
 
     async fn flows(&self, query: FlowQuery) -> Result<Vec<Flow>, ApiError> {

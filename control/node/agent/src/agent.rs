@@ -39,8 +39,8 @@ use crate::helpers::tunnel_health::TunnelHealth;
 use crate::network::applied_versions::AppliedVersions;
 use crate::network::facts::{Holds, LocalFacts, NodeFacts, next_dns_client};
 use crate::network::node_network::NodeNetwork;
+use crate::network::reconciler;
 use crate::network::renderer::NetworkRenderer;
-use crate::network::{holds, reconciler};
 use crate::saved_state::SavedStateFile;
 use crate::session::outbox::Outbox;
 use crate::tasks::drain::DEREGISTRATION_TIMEOUT;
@@ -218,9 +218,6 @@ impl Agent {
                 }
             }
             Event::Listening { task, listening } => self.set_listening(task, listening),
-            Event::GetHold { service, scope, reply } => {
-                let _ = reply.send(holds::deadline(&self.set, &self.holds, service, scope));
-            }
             Event::AwaitsImage { task } => {
                 if let Some(entry) = self.tasks.get_mut(&task).filter(|entry| entry.run.busy.is_some())
                     && entry.set_error(Some(TaskCause::Downloading), "downloading the image to this node")

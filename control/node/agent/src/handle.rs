@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate, ClusterNames, HeldTask, NodeRoleSpec};
-use mesh_core::id::{ServiceId, TaskId};
+use mesh_core::id::TaskId;
 use mesh_core::object::Health;
 use mesh_dataplane::ProbeResults;
 use mesh_runtime::task::RuntimeEvent;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::helpers::tunnel_health::TunnelHealth;
-use crate::network::facts::{HoldScope, NodeFacts};
+use crate::network::facts::NodeFacts;
 use crate::session::outbox::Outbox;
 use crate::tasks::listeners::Listening;
 use crate::tasks::state_machine::Failure;
@@ -36,8 +36,6 @@ pub enum Event {
     },
     /// The ports on which a task listens have changed, or the time to wait for them has passed.
     Listening { task: TaskId, listening: Listening },
-    /// A request for the end of a service's hold, in `CLOCK_MONOTONIC` nanoseconds.
-    GetHold { service: ServiceId, scope: HoldScope, reply: oneshot::Sender<Option<u64>> },
     /// A task is about to be killed because it fills the node's disk. `error` is the message for its status.
     Evicted { task: TaskId, error: String },
     /// A task's image is still being downloaded.
@@ -158,13 +156,6 @@ impl AgentHandle {
         let (reply, response) = oneshot::channel();
         drop(self.events.send(Event::Ping(reply)));
         let _has_ended = response.await;
-    }
-
-    /// Returns the end of this node's hold of `service`, in `CLOCK_MONOTONIC` nanoseconds. It may have passed.
-    pub async fn hold_deadline(&self, service: ServiceId, scope: HoldScope) -> Option<u64> {
-        let (reply, deadline) = oneshot::channel();
-        self.events.send(Event::GetHold { service, scope, reply }).ok()?;
-        deadline.await.ok()?
     }
 }
 

@@ -27,6 +27,8 @@ pub struct Listener {
     pub uid: u32,
     /// Inode of the socket, which [`sockets_of`] can match to a process.
     pub inode: u64,
+    /// Whether a TCP socket's listen queue is full, so that the kernel drops new connections. Only `sock_diag` reports it.
+    pub is_full: bool,
 }
 
 /// Returns the listening TCP sockets and the unconnected UDP sockets in the calling thread's network namespace. This
@@ -39,6 +41,15 @@ pub fn listeners() -> Vec<Listener> {
 pub fn listeners_of(protocol: Protocol) -> Vec<Listener> {
     // If the sock_diag(7) query fails, fall back to `/proc/net`, which is slower because it lists every connection.
     sock_diag::listeners(protocol).unwrap_or_else(|_| proc_net::listeners(protocol))
+}
+
+/// Returns the number of times that a listen queue has overflowed in the calling thread's network namespace. This call
+/// blocks.
+pub fn listen_overflows() -> Option<u64> {
+    let text = fs::read_to_string("/proc/thread-self/net/netstat").ok()?;
+    let mut lines = text.lines().filter(|line| line.starts_with("TcpExt:")).map(str::split_whitespace);
+    let (names, values) = (lines.next()?, lines.next()?);
+    names.zip(values).find(|(name, _)| *name == "ListenOverflows")?.1.parse().ok()
 }
 
 /// Returns the inodes of the sockets that a process has open, or an empty set if they cannot be read. This call blocks.

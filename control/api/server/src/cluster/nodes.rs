@@ -5,12 +5,14 @@ use std::time::Duration;
 use mesh_core::id::NodeId;
 use mesh_core::object::{Node, NodeState};
 use mesh_core::store::{LookupError, ObjectKind, Store, pick_one};
-use mesh_manager::node_clients::{NodeRequestError, RESPONSE_TIMEOUT};
+use mesh_manager::node_clients::{NodeClient, NodeRequestError, RESPONSE_TIMEOUT};
 use mesh_rpc::proto::Document;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
-use tonic::{Status, Streaming};
+use tonic::{Response, Status, Streaming};
 
+use super::ClusterBackend;
 use crate::error::ApiError;
 
 /// The reason why a node's part of a cluster-wide response is missing.
@@ -18,6 +20,8 @@ use crate::error::ApiError;
 pub enum NodeError {
     #[error("the node is down")]
     Down,
+    #[error("its meshd is not connected to the leader")]
+    NotConnected,
     #[error("the node did not respond within {} s", limit.as_secs())]
     TimedOut { limit: Duration },
     #[error("the node sent an invalid response")]
@@ -45,6 +49,32 @@ fn describe(status: &Status) -> String {
         Some(error) => error.to_string(),
         None => format!("the node responded with {}", ApiError::from(status.clone()).status()),
     }
+}
+
+/// Makes the call `send` to `node`, and decodes the JSON response. Fails if the node is down or not connected, if the
+/// call fails, or if it takes longer than `limit`.
+pub async fn query<T: DeserializeOwned, F: Future<Output = Result<Response<Document>, Status>>>(
+    cluster: &dyn ClusterBackend,
+    store: &Store,
+    node: NodeId,
+    limit: Duration,
+    send: impl FnOnce(NodeClient) -> F,
+) -> Result<T, NodeError> {
+    let clients = cluster.node_clients().ok_or(ApiError::NotManager)?;
+    if store.node(node).is_none_or(|node| node.status.state.is_down_or_left()) {
+        return Err(NodeError::Down);
+    }
+    if !clients.is_connected(node) {
+        return Err(NodeError::NotConnected);
+    }
+    let response = timeout(limit, send(clients.client(node, RESPONSE_TIMEOUT))).await;
+    let response = response.map_err(|_| NodeError::TimedOut { limit })?.map_err(NodeError::Call)?;
+    decode(response.get_ref()).map_err(|_| NodeError::InvalidResponse)
+}
+
+/// Encodes `value` as JSON for a message to another node.
+pub fn encode(value: &impl Serialize) -> Document {
+    Document { json: serde_json::to_vec(value).unwrap_or_default() }
 }
 
 /// Decodes the JSON in a message from another node.

@@ -88,6 +88,10 @@ pub struct NodeFindings {
     pub verdicts: Vec<(Label, Verdict)>,
     /// The addresses and ports on which the task listens with the connection's protocol.
     pub listeners: Vec<(IpAddr, u16)>,
+    /// Whether the listen queues of all sockets on the connection's port are full.
+    pub is_queue_full: bool,
+    /// Number of times that any listen queue of the task has overflowed, if it could be read.
+    pub overflows: Option<u64>,
 }
 
 /// Checks `connection` against the network policy in this node's eBPF programs, and lists the listening sockets of the
@@ -105,11 +109,11 @@ pub async fn check(
     let failed = |error: std::io::Error| conflict(format!("cannot check the connection: {error}; try again"));
     let verdicts = dataplane.policy_verdicts(&connection).map_err(failed)?;
     let protocol = if connection.udp { Protocol::Udp } else { Protocol::Tcp };
-    let mut listeners =
-        netns::run_in(&task.prepared.netns, || Ok(sockets::listeners())).await.map_err(failed)?;
-    listeners.retain(|listener| listener.protocol == protocol);
+    let read = move || Ok((sockets::listeners_of(protocol), sockets::listen_overflows()));
+    let (mut listeners, overflows) = netns::run_in(&task.prepared.netns, read).await.map_err(failed)?;
+    let is_queue_full = listeners.iter().filter(|it| it.port == connection.port).all(|it| it.is_full);
     listeners.sort_by_key(|listener| (listener.port != connection.port, listener.port));
     let listeners =
         listeners.iter().take(LISTENERS_MAX).map(|listener| (listener.address, listener.port)).collect();
-    Ok(NodeFindings { verdicts, listeners })
+    Ok(NodeFindings { verdicts, listeners, is_queue_full, overflows })
 }

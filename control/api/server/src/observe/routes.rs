@@ -1,6 +1,6 @@
 //! The endpoint behind `meshctl route ls`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json as JsonResponse;
 use axum::extract::State;
@@ -14,7 +14,8 @@ use mesh_core::store::Store;
 use mesh_manager::node_clients::NodeClients;
 use mesh_rpc::clock::now;
 
-use super::explain::{healthy, lacks_certificate, node_problem};
+use super::backends::{self, Frontend};
+use super::explain::{lacks_certificate, node_problem};
 use crate::cluster::ClusterApi;
 use crate::error::ApiError;
 
@@ -26,9 +27,13 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<JsonResponse<RouteRep
     let clients = api.cluster.node_clients().unwrap_or_default();
     let nodes: Vec<&Node> = store.gateway_nodes().map(AsRef::as_ref).collect();
     let mut warnings: BTreeSet<_> = no_gateway_warning(&store).map(str::to_owned).into_iter().collect();
+    let counts = backend_counts(&api, &store, &clients).await.unwrap_or_else(|warning| {
+        warnings.insert(warning);
+        BTreeMap::new()
+    });
     let mut routes = Vec::new();
     for (service, route) in store.route_hosts().flat_map(|host| store.host_routes(host)) {
-        let mut row = summary(&store, &clients, &nodes, service, Some(route), &mut warnings);
+        let mut row = summary(&store, &clients, &nodes, &counts, service, Some(route), &mut warnings);
         (row.route, row.scheme, row.port) =
             (route.to_string(), scheme_name(route.scheme).to_owned(), route.port);
         let is_on =
@@ -47,11 +52,31 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<JsonResponse<RouteRep
     routes.sort_by(|one, other| one.route.cmp(&other.route));
     if let Some(service) = store.fallback_service() {
         for (scheme, port) in fallback_ports(service.spec.routing()) {
-            let row = summary(&store, &clients, &nodes, service, None, &mut warnings);
+            let row = summary(&store, &clients, &nodes, &counts, service, None, &mut warnings);
             routes.push(RouteSummary { route: "*".to_owned(), scheme: scheme.to_owned(), port, ..row });
         }
     }
     Ok(JsonResponse(RouteReport { routes, warnings: warnings.into_iter().collect() }))
+}
+
+/// Returns the number of backends that one of the gateways has for each routed service. The map is empty if no gateway
+/// serves. Fails with a warning if the gateway's node does not respond.
+async fn backend_counts(
+    api: &ClusterApi,
+    store: &Store,
+    clients: &NodeClients,
+) -> Result<BTreeMap<String, usize>, String> {
+    let leader = api.cluster.info().node;
+    let serving = store.gateway_nodes().filter(|node| node_problem(clients, node, None).is_none());
+    let Some(node) = serving.min_by_key(|node| Some(node.id) != leader) else { return Ok(BTreeMap::new()) };
+    let names: Vec<_> = store.routed_services().map(|service| service.spec.name.to_string()).collect();
+    let frontends: Vec<_> = names.iter().cloned().map(|service| Frontend::Gateway { service }).collect();
+    let found = backends::of_node(&*api.cluster, store, node.id, &frontends).await;
+    let found = found.map_err(|error| format!("node {}: {error}", node.description.hostname))?;
+    Ok(names
+        .into_iter()
+        .zip(found.frontends.iter().map(|it| it.addresses.len() + it.reserve.len()))
+        .collect())
 }
 
 /// Returns the service, the backends and the status of a route, or of the fallback if `route` is `None`.
@@ -59,12 +84,12 @@ fn summary(
     store: &Store,
     clients: &NodeClients,
     nodes: &[&Node],
+    counts: &BTreeMap<String, usize>,
     service: &Service,
     route: Option<&Route>,
     warnings: &mut BTreeSet<String>,
 ) -> RouteSummary {
-    let count =
-        |service: &Service| healthy(store, service).filter(|task| task.gateway_endpoint().is_some()).count();
+    let count = |service: &Service| counts.get(service.spec.name.as_str()).copied().unwrap_or(0);
     let (backends, forwards) = (count(service), route.is_none_or(|it| it.options.redirect.is_none()));
     let auth = route.and_then(|it| store.service_by_name(&it.options.forward_auth.as_ref()?.service));
     let status = if let Some(reason) = route.and_then(|route| disabled_reason(store, route)) {
@@ -76,6 +101,7 @@ fn summary(
         match route {
             _ if serving == 0 => "no gateway".to_owned(),
             Some(route) if lacks_certificate(store, route) => "no valid certificate".to_owned(),
+            _ if forwards && counts.is_empty() => "not checked".to_owned(),
             _ if forwards && backends == 0 => "no backend".to_owned(),
             _ if forwards && auth.is_some_and(|it| count(it) == 0) => "no authentication backend".to_owned(),
             _ if serving < nodes.len() => format!("on {serving} of {} nodes", nodes.len()),

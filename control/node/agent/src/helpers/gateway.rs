@@ -15,7 +15,7 @@ use std::time::Duration;
 use mesh_core::engine_info::GatewayStatus;
 use mesh_helper::Error;
 use mesh_proxy::gateway::client::{Keys, Launch};
-use mesh_proxy::gateway::protocol::{Status, Table, Unready};
+use mesh_proxy::gateway::protocol::{Status, Table, Unready, Upstream};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -171,6 +171,11 @@ impl Gateway {
         let noticed_at = state.routes.noticed_at.max(state.readiness.noticed_at);
         drop(state);
         sleep_until(noticed_at).await;
+    }
+
+    /// Returns the tasks of `service` in the table that was last sent to the gateway.
+    pub async fn upstream(&self, service: &str) -> Option<Upstream> {
+        Some(self.state.lock().await.routes.table()?.services.get(service)?.upstream.clone())
     }
 
     /// Returns a finding for `meshctl doctor` if the readiness port is not served.

@@ -4,13 +4,15 @@ pub mod desired;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_dataplane::desired::REQUEST_PROXY_PORT;
+use mesh_dataplane::desired::{REQUEST_PROXY_PORT, Vni};
 use mesh_dataplane::{Dataplane, DataplaneError, ProxyAliases};
 use mesh_helper::client::Supervisor;
+use mesh_proxy::forward::Upstream;
 use mesh_proxy::request_proxy::client::{Launch, connections};
 use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_blocking;
@@ -194,6 +196,14 @@ impl RequestProxy {
         }
         *state = State { phase, table: None, is_pending: false };
         self.reporter.report(cause.map(Err));
+    }
+
+    /// Returns the tasks behind `port` of a VIP, or `None` unless a running proxy serves that port.
+    pub async fn upstream(&self, vni: Vni, vip: Ipv4Addr, port: u16) -> Option<Upstream> {
+        let state = self.state.lock().await;
+        let aliased = state.table.as_ref().filter(|_| self.health().is_up == Some(true))?;
+        let alias = aliased.aliases.frontends.get(&(vni, vip, port))?;
+        Some(aliased.table.frontends.get(alias)?.upstream.clone())
     }
 
     fn has_failed(&self) -> bool {

@@ -71,7 +71,14 @@ fn listeners_in(table: &str, protocol: Protocol) -> Vec<Listener> {
     };
     let waiting = sockets(table).filter(|socket| socket.state == waiting);
     waiting
-        .map(|Socket { local, port, uid, inode, .. }| Listener { protocol, address: local, port, uid, inode })
+        .map(|Socket { local, port, uid, inode, .. }| Listener {
+            protocol,
+            address: local,
+            port,
+            uid,
+            inode,
+            is_full: false,
+        })
         .collect()
 }
 

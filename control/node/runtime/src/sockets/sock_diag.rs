@@ -127,5 +127,7 @@ fn listener(socket: &InetResponseHeader, protocol: Protocol) -> Listener {
         port: id.source_port,
         uid: socket.uid,
         inode: socket.inode.into(),
+        // For a listener, the two queues are the current and the maximum length of its listen queue.
+        is_full: protocol == Protocol::Tcp && socket.recv_queue > socket.send_queue,
     }
 }

@@ -4,26 +4,27 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use axum::http::Uri;
-use mesh_api::policy::ConnectionCheck;
+use mesh_api::policy::CheckStatus;
 use mesh_core::certificates;
 use mesh_core::engine_info::GatewayStatus;
 use mesh_core::id::NodeId;
 use mesh_core::label::{CLIENTS, ROUTE_CLIENTS};
-use mesh_core::object::{Node, Service};
+use mesh_core::object::{GATEWAY_NETWORK, Node, Service};
 use mesh_core::policy::{self, Mode};
 use mesh_core::route::{AmbiguousPath, Host, Route, Scheme, policy_verdict, select};
 use mesh_core::routes::{disabled_reason, no_gateway_warning};
 use mesh_core::store::Store;
 use mesh_dataplane::desired::gateway_endpoint;
-use mesh_dataplane::policy::Counterpart;
 use mesh_manager::node_clients::NodeClients;
 use mesh_policy::{Label, Verdict};
 use mesh_rpc::clock::now;
 use tokio::sync::Semaphore;
 
-use super::target::{self, Obstacle};
-use super::{Explainer, Stop};
+use super::target::{self, Caller, Port};
+use super::{Explainer, Stop, finding, unchecked};
 use crate::error::ApiError;
+use crate::observe::backends::Frontend;
+use crate::observe::gateway_ports::{self, GatewayPort, PortState};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The permits for DNS lookups, which keep their threads after the timeout.
@@ -60,16 +61,18 @@ pub fn lacks_certificate(store: &Store, route: &Route) -> bool {
             .is_none_or(|end| end <= now())
 }
 
-fn obstacle(check: &'static str, detail: String, fix: impl Into<String>) -> Stop {
-    Obstacle { check, detail, fix: fix.into() }.into()
+fn obstacle(check: &str, detail: String, fix: impl Into<String>) -> Stop {
+    super::obstacle(check, detail, fix).into()
+}
+
+/// Returns whether `node` reports `address` as its own or as that of its router.
+fn has_address(node: &Node, address: IpAddr) -> bool {
+    [Some(node.status.addr), node.status.nat_addr].contains(&Some(address))
+        || node.description.addresses.iter().any(|own| *own == address)
+        || node.description.engine.candidates.contains(&address)
 }
 
 impl Explainer<'_> {
-    /// Records a check that does not stop the request, but may stop some clients.
-    pub(super) fn advise(&mut self, check: &str, detail: String, fix: impl Into<String>) {
-        self.checks.push(ConnectionCheck { check: check.to_owned(), passed: true, detail, fix: fix.into() });
-    }
-
     /// Checks a request for `url`. `source` is the client's address, or empty.
     pub(super) async fn follow_url(&mut self, source: &str, url: &str) -> Result<(), Stop> {
         let client = (!source.is_empty()).then(|| source.parse::<IpAddr>()).transpose();
@@ -82,14 +85,21 @@ impl Explainer<'_> {
             })?;
         let (store, is_tls) = (self.store, uri.scheme_str() == Some("https"));
         let (service, route, port) = find_route(store, &host, uri.path(), is_tls)?;
-        self.check_dns(&host).await;
+        let addresses = self.check_dns(&host).await;
         let name = route.map_or_else(|| "the fallback".to_owned(), ToString::to_string);
         if let Some(reason) = route.and_then(|route| disabled_reason(store, route)) {
             return Err(obstacle("route", format!("{name} is disabled: {reason}"), "meshctl route ls"));
         }
         self.pass("route", format!("{name} leads to port {port} of {}", service.spec.name));
-        let gateway = self.check_gateways(route, &uri, is_tls)?;
-        if route.is_some_and(|it| is_tls || it.scheme == Scheme::Https) {
+        let mut gateways = self.check_gateways(route, &uri, is_tls)?;
+        let is_named =
+            |id: &NodeId| store.node(*id).is_some_and(|it| addresses.iter().any(|at| has_address(it, *at)));
+        if gateways.iter().any(is_named) {
+            gateways.retain(is_named);
+        }
+        let needs_tls = is_tls || route.is_some_and(|it| it.scheme == Scheme::Https);
+        let gateway = self.check_ports(gateways, [!is_tls, needs_tls]).await?;
+        if route.is_some() && needs_tls {
             if !is_tls {
                 self.pass("route", "the gateway redirects the request to HTTPS".to_owned());
             }
@@ -103,34 +113,37 @@ impl Explainer<'_> {
         if let Some(auth) = route.and_then(|it| it.options.forward_auth.as_ref())
             && let Some(service) = store.service_by_name(&auth.service)
         {
-            self.check_backends(gateway, service, auth.port).await?;
+            self.reach_from_gateway(gateway, service, auth.port).await?;
         }
-        self.check_backends(gateway, service, port).await
+        self.reach_from_gateway(gateway, service, port).await
     }
 
     /// Checks that the gateway on the node `gateway` reaches a listener on `port` of the tasks of `service`.
-    async fn check_backends(&mut self, gateway: NodeId, service: &Service, port: u16) -> Result<(), Stop> {
+    async fn reach_from_gateway(
+        &mut self,
+        gateway: NodeId,
+        service: &Service,
+        port: u16,
+    ) -> Result<(), Stop> {
         let store = self.store;
         let Some(address) = store.gateway_network().and_then(|it| it.gateways.get(&gateway)) else {
             return Err(obstacle("gateway", "the gateway has no address yet".to_owned(), "meshctl doctor"));
         };
-        let known = self.checks.len();
-        let route = target::of_gateway(store, service, gateway, port);
-        let result = self.reach(&route, None, |_| Counterpart::Caller(gateway_endpoint(*address))).await;
-        // The policy between the gateway and the tasks is generated, so its rules would mean nothing to the user.
-        self.checks.extract_if(known.., |it| it.check == "policy").for_each(drop);
-        match result {
-            Err(Stop::Obstacle(Obstacle { check: "policy", .. })) => Err(obstacle(
-                "backends",
-                "the node of a task has not applied the route".to_owned(),
-                "meshctl doctor",
-            )),
-            result => result,
-        }
+        let route = target::Route {
+            description: format!("the remaining checks start at the gateway on {}", store.hostname(gateway)),
+            caller: Caller::Gateway(gateway_endpoint(*address)),
+            node: gateway,
+            other_nodes: None,
+            frontends: vec![(Frontend::Gateway { service: service.spec.name.to_string() }, GATEWAY_NETWORK)],
+            service,
+            port: Port { number: port, udp: false },
+        };
+        self.reach(&route).await
     }
 
-    /// Compares the addresses of `host` with those of the gateways. They differ behind NAT or a CDN, so this never fails.
-    async fn check_dns(&mut self, host: &Host) {
+    /// Returns the addresses of `host`, and compares them with those of the gateways. They differ behind NAT or a CDN,
+    /// so this check never fails.
+    async fn check_dns(&mut self, host: &Host) -> Vec<IpAddr> {
         let name = host.to_string();
         let lookup = async {
             let permit = LOOKUPS.acquire().await.ok()?;
@@ -138,13 +151,8 @@ impl Explainer<'_> {
         };
         let found = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.ok().flatten();
         let found: Vec<_> = found.into_iter().flatten().map(|it| it.ip()).collect();
-        let is_gateway = |address: &IpAddr| {
-            self.store.gateway_nodes().any(|node| {
-                [Some(node.status.addr), node.status.nat_addr].contains(&Some(*address))
-                    || node.description.addresses.iter().any(|own| own == address)
-                    || node.description.engine.candidates.contains(address)
-            })
-        };
+        let is_gateway =
+            |address: &IpAddr| self.store.gateway_nodes().any(|node| has_address(node, *address));
         let fix = "point the name at the gateway nodes, or at a router or proxy in front of them";
         match found.iter().find(|address| !is_gateway(address)) {
             Some(other) => {
@@ -153,10 +161,16 @@ impl Explainer<'_> {
             None if found.is_empty() => self.advise("dns", format!("the leader cannot resolve {host}"), fix),
             None => self.pass("dns", format!("{host} resolves to gateway nodes")),
         }
+        found
     }
 
-    /// Returns a node whose gateway serves the route. Fails if there is none.
-    fn check_gateways(&mut self, route: Option<&Route>, uri: &Uri, is_tls: bool) -> Result<NodeId, Stop> {
+    /// Returns the nodes whose gateway serves the route. Fails if there is none.
+    fn check_gateways(
+        &mut self,
+        route: Option<&Route>,
+        uri: &Uri,
+        is_tls: bool,
+    ) -> Result<Vec<NodeId>, Stop> {
         let store = self.store;
         let clients = self.api.cluster.node_clients().ok_or(ApiError::NotManager)?;
         let mut serving: Vec<_> =
@@ -165,9 +179,12 @@ impl Explainer<'_> {
         let problems = store.gateway_nodes().filter_map(|node| node_problem(&clients, node, route));
         let problems =
             problems.chain(no_gateway_warning(store).map(str::to_owned)).collect::<Vec<_>>().join("; ");
-        let Some(first) = serving.first() else {
-            return Err(obstacle("gateway", problems, "meshctl doctor"));
-        };
+        if serving.is_empty() {
+            // A gateway keeps serving without its meshd.
+            let is_unknown = store.gateway_nodes().any(|node| !clients.is_connected(node.id));
+            let status = if is_unknown { CheckStatus::Aborted } else { CheckStatus::Failed };
+            return Err(finding(status, "gateway", problems, "meshctl doctor").into());
+        }
         let names: Vec<_> = serving.iter().map(|node| node.description.hostname.as_str()).collect();
         let (port, wanted) = (
             store.gateway_ports()[usize::from(is_tls)],
@@ -184,7 +201,41 @@ impl Explainer<'_> {
         if !problems.is_empty() {
             self.advise("gateway", problems, "meshctl doctor");
         }
-        Ok(first.id)
+        Ok(serving.iter().map(|node| node.id).collect())
+    }
+
+    /// Tests the ports of `gateways` from other nodes. `needed` selects the HTTP port and the HTTPS port. Returns a
+    /// gateway whose ports are not blocked, and fails if there is none.
+    async fn check_ports(&mut self, mut gateways: Vec<NodeId>, needed: [bool; 2]) -> Result<NodeId, Stop> {
+        let store = self.store;
+        let ports: Vec<_> =
+            store.gateway_ports().into_iter().zip(needed).filter(|it| it.1).map(|it| it.0).collect();
+        let mut results = gateway_ports::check(&*self.api.cluster, store).await;
+        results.retain(|it| gateways.contains(&it.node) && ports.contains(&it.port));
+        let (mut reachable, mut blocked, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
+        for GatewayPort { node, port, state } in results {
+            let name = store.hostname(node);
+            match state {
+                PortState::Reachable => reachable.push(format!("{name}:{port}")),
+                PortState::NotChecked(reason) => unknown.push(format!("port {port} of {name}: {reason}")),
+                PortState::Blocked(reason) => {
+                    gateways.retain(|it| *it != node);
+                    blocked.push(format!("port {port} of {name} is blocked: {reason}"));
+                }
+            }
+        }
+        if !reachable.is_empty() {
+            self.pass("firewall", format!("another node connects to {}", reachable.join(", ")));
+        }
+        self.checks.extend((!unknown.is_empty()).then(|| unchecked("firewall", unknown.join("; "))));
+        let fix = "allow the port in the node's firewall, which only published ports bypass";
+        let Some(gateway) = gateways.first() else {
+            return Err(obstacle("firewall", blocked.join("; "), fix));
+        };
+        if !blocked.is_empty() {
+            self.checks.push(finding(CheckStatus::Degraded, "firewall", blocked.join("; "), fix));
+        }
+        Ok(*gateway)
     }
 
     fn check_certificate(&mut self, host: &Host) -> Result<(), Stop> {
@@ -207,7 +258,8 @@ impl Explainer<'_> {
         if lacks_certificate(self.store, secured) {
             return Err(obstacle("certificate", detail, fix));
         }
-        self.advise("certificate", detail, fix);
+        let status = if fix.is_empty() { CheckStatus::Ok } else { CheckStatus::Note };
+        self.checks.push(finding(status, "certificate", detail, fix));
         Ok(())
     }
 
@@ -242,11 +294,13 @@ impl Explainer<'_> {
             None if list.is_some_and(|it| !it.audit)
                 || route.is_some_and(|it| it.options.clients.is_some()) =>
             {
-                self.advise(
+                let detail = "only listed clients may use the route".to_owned();
+                self.checks.push(finding(
+                    CheckStatus::NotChecked,
                     "policy",
-                    "only listed clients may use the route".to_owned(),
+                    detail,
                     "meshctl explain ADDRESS URL",
-                );
+                ));
             }
             None => self.pass("policy", "every address may use the route".to_owned()),
         }
@@ -254,17 +308,12 @@ impl Explainer<'_> {
             return Ok(());
         };
         if let Some(secret) = &options.basic_auth {
-            self.pass("policy", format!("the request needs a password from the secret {secret}"));
+            self.checks
+                .push(unchecked("policy", format!("the request needs a password from the secret {secret}")));
         }
-        if let Some(auth) =
-            options.forward_auth.as_ref().and_then(|it| self.store.service_by_name(&it.service))
-        {
-            let name = &auth.spec.name;
-            if target::healthy(self.store, auth).next().is_none() {
-                let detail = format!("the authentication service {name} has no healthy task");
-                return Err(obstacle("policy", detail, format!("meshctl service ps {name}")));
-            }
-            self.pass("policy", format!("the request needs the approval of {name}, which was not checked"));
+        if let Some(auth) = &options.forward_auth {
+            self.checks
+                .push(unchecked("policy", format!("the request needs the approval of {}", auth.service)));
         }
         Ok(())
     }

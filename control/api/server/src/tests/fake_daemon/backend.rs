@@ -237,8 +237,11 @@ impl ObserveBackend for FakeDaemon {
         Ok(None)
     }
 
-    async fn hold_seconds(&self, _: crate::observe::HoldQuery) -> Result<u64, ApiError> {
-        Ok(0)
+    async fn upstream(
+        &self,
+        _: &crate::observe::backends::Frontend,
+    ) -> Option<mesh_proxy::forward::Upstream> {
+        None
     }
 
     async fn vips(&self) -> Result<Vec<Vip>, ApiError> {

@@ -50,6 +50,11 @@ impl Process {
         matches!(self.phase, Phase::Published(..))
     }
 
+    /// Returns the table that was last sent to the process.
+    pub fn table(&self) -> Option<&Table> {
+        if let Phase::Published(_, table) = &self.phase { Some(table) } else { None }
+    }
+
     /// Waits until the process serves `table`, or has failed to. The supervisor keeps trying after a failure.
     pub async fn publish(&mut self, launch: Launch, mut table: Table, unready: Option<Unready>) {
         table.settings.unready = unready;

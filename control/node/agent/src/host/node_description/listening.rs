@@ -80,7 +80,7 @@ impl ListenerFilter {
     }
 
     fn ignores(&self, listener: &Listener) -> bool {
-        let Listener { protocol, address, port, uid, inode } = *listener;
+        let Listener { protocol, address, port, uid, inode, .. } = *listener;
         // Ignore unprivileged ports that regular users have bound. Otherwise a user on one node could prevent a port
         // from being published in the whole cluster.
         let is_ordinary = ORDINARY_USERS.contains(&uid) || uid >= FIRST_SUBORDINATE_USER;
@@ -114,6 +114,7 @@ mod tests {
             port: *port,
             uid: 0,
             inode: *inode,
+            is_full: false,
         };
         listener_filter.keep(listeners.iter().map(listener)).into_iter().map(|(port, _)| port.get()).collect()
     }
@@ -138,7 +139,14 @@ mod tests {
             ListenerFilter { own: BTreeSet::new(), ephemeral_ports: DEFAULT_EPHEMERAL_PORTS };
         let address = "0.0.0.0".parse().unwrap();
         let reported = |port, uid| {
-            !listener_filter.ignores(&Listener { protocol: Protocol::Tcp, address, port, uid, inode: 1 })
+            !listener_filter.ignores(&Listener {
+                protocol: Protocol::Tcp,
+                address,
+                port,
+                uid,
+                inode: 1,
+                is_full: false,
+            })
         };
         assert!(
             !reported(8080, 1000) && !reported(8080, 165_536),
