@@ -22,12 +22,15 @@ use crate::bpf::pins::{FlowCapacity, Pins};
 use crate::bpf::takeover::take_over;
 use crate::bpf::xdp::{XdpMode, XdpStatus};
 use crate::counters::{Counters, read_counters};
-use crate::desired::{DesiredState, EndpointId, Location, Protocol};
+use crate::desired::{DesiredState, EndpointId, Location};
 use crate::devices::{dns_netns, gateway_netns, proxy_netns};
 use crate::early_fragments::Reorderer;
 use crate::edges::{self, EdgeReader, Workloads};
 use crate::error::{ApplyErrors, DataplaneError};
-use crate::flow::{self, Collector, FlowRecord, FlowState, LiveFlow};
+use crate::flow::{
+    self, Collector, FlowProtocol, FlowRecord, FlowState, HistoryGap, HistoryQuery, LiveFlow, Records,
+    TaskSockets,
+};
 use crate::host::{self, HostError};
 use crate::map_usage::{MapUsage, map_bytes};
 use crate::netlink::NetEvents;
@@ -39,9 +42,6 @@ use crate::probes::{ProbeResults, Probes};
 use crate::reconciler::{Applied, Reconciler, Report};
 use crate::steering::{self, ProxyAliases};
 use crate::vips::{self, VipView};
-
-/// Maximum number of flow records buffered for a slow subscriber. Older records are dropped.
-const FLOW_RECORD_BUFFER: usize = 4096;
 
 /// Options for [`Dataplane::open`].
 #[derive(Debug, Clone)]
@@ -102,7 +102,7 @@ pub struct Dataplane {
     applied: watch::Receiver<Applied>,
     proxy_aliases: watch::Receiver<ProxyAliases>,
     healed: Arc<AtomicU64>,
-    records: broadcast::Sender<FlowRecord>,
+    records: Records,
     collector: Collector,
     probes: Probes,
     paths: Arc<Paths>,
@@ -146,15 +146,11 @@ impl Dataplane {
         let (applied, healed) = (reconciler.applied.subscribe(), Arc::clone(&reconciler.healed));
         let proxy_aliases = reconciler.steering.aliases.subscribe();
         let reconciler = Arc::new(Mutex::new(reconciler));
-        let (records, _) = broadcast::channel(FLOW_RECORD_BUFFER);
-        let ring = pins.open(mesh_abi::map::FLOW_RECORDS)?;
-        let reader = flow::spawn_reader(
-            ring,
-            Hash::open(&pins, mesh_abi::map::ENDPOINTS)?,
-            applied.clone(),
-            records.clone(),
-        );
-        let mut tasks = vec![reader.map_err(background("the flow record reader"))?];
+        let (ring, endpoints) =
+            (pins.open(mesh_abi::map::FLOW_RECORDS)?, Hash::open(&pins, mesh_abi::map::ENDPOINTS)?);
+        let (records, reader) =
+            Records::start(ring, endpoints, applied.clone()).map_err(background("the flow record reader"))?;
+        let mut tasks = vec![reader];
         let weak = || Arc::downgrade(&reconciler);
         let dropped = || {
             let reconciler = weak();
@@ -287,15 +283,37 @@ impl Dataplane {
         self.records.subscribe()
     }
 
-    /// Returns up to `limit` tracked flows for which `wanted` returns `true`. Blocks the calling thread while reading
-    /// the conntrack maps. Each system call reads about a thousand entries.
+    /// Returns the past flow events for which `wanted` returns `true`, oldest first, and the reasons why some may be
+    /// missing. Blocks the calling thread, and panics on a tokio worker thread. Fails after the node has left.
+    pub fn past_flows(
+        &self,
+        query: &HistoryQuery,
+        wanted: impl Fn(&FlowRecord) -> bool,
+    ) -> Result<(Vec<FlowRecord>, Vec<HistoryGap>), DataplaneError> {
+        let history = self.records.history().ok_or_else(|| io::Error::other("it has stopped"));
+        Ok(history.map_err(background("the flow record reader"))?.find(query, wanted))
+    }
+
+    /// Returns up to `limit` tracked flows for which `wanted` returns `true`, open flows first. Blocks the calling
+    /// thread while reading the conntrack maps. Each system call reads about a thousand entries.
     pub fn flows_where(
         &self,
         limit: usize,
         wanted: impl Fn(&LiveFlow) -> bool,
     ) -> Result<Vec<LiveFlow>, DataplaneError> {
         let applied = self.applied.borrow().clone();
-        Ok(flow::live_flows(&self.pins, &applied, crate::clock::monotonic_now(), limit, wanted)?)
+        Ok(flow::live_flows(&self.pins, &applied, limit, None, wanted)?)
+    }
+
+    /// Works like [`Dataplane::flows_where`], and also fills in [`LiveFlow::socket`] with one query for each TCP flow.
+    pub fn flows_with_sockets(
+        &self,
+        limit: usize,
+        wanted: impl Fn(&LiveFlow) -> bool,
+    ) -> Result<Vec<LiveFlow>, DataplaneError> {
+        let (applied, mut sockets) = (self.applied.borrow().clone(), TaskSockets::new(self.applied.clone()));
+        sockets.begin();
+        Ok(flow::live_flows(&self.pins, &applied, limit, Some(sockets), wanted)?)
     }
 
     /// Returns up to `limit` established connections from local tasks to proxied ports that bypass the request proxy.
@@ -306,7 +324,7 @@ impl Dataplane {
             return Ok(Vec::new());
         }
         self.flows_where(limit, |LiveFlow { path, state, .. }| {
-            (path.protocol, *state) == (Protocol::Tcp, FlowState::Established)
+            (path.protocol, *state) == (FlowProtocol::Tcp, FlowState::Established)
                 && path.endpoint != PROXY_ENDPOINT
                 && path.caller_task.is_some()
                 && path

@@ -5,22 +5,50 @@ mod allowances;
 mod budgets;
 mod connection_counts;
 mod gc;
+mod history;
 mod live;
 mod record;
 mod task_sockets;
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use mesh_abi::conntrack::{Kind, State, TCP, Tuple, UDP};
+use mesh_abi::conntrack::{ICMP, Kind, State, TCP, Tuple, UDP};
 use mesh_abi::proxy::{PROXY_ENDPOINT, PROXY_VNI};
 use serde::Serialize;
 
-use crate::desired::{EndpointId, Protocol, Vni};
-use crate::reconciler::Applied;
+use crate::desired::{Endpoint, EndpointId, Vni};
 
 pub(crate) use gc::Collector;
+pub use history::{HistoryGap, HistoryQuery};
 pub(crate) use live::live_flows;
-pub(crate) use record::spawn_reader;
+pub(crate) use record::Records;
+pub(crate) use task_sockets::TaskSockets;
+
+/// Protocol of a flow. Only a dropped or audited packet can have a protocol other than TCP and UDP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FlowProtocol {
+    Tcp,
+    Udp,
+    Icmp,
+    /// Another IP protocol, or a frame that is not IPv4.
+    Other,
+}
+
+impl FlowProtocol {
+    fn of(number: u8) -> Self {
+        match number {
+            TCP => Self::Tcp,
+            UDP => Self::Udp,
+            ICMP => Self::Icmp,
+            _ => Self::Other,
+        }
+    }
+
+    fn has_ports(self) -> bool {
+        matches!(self, Self::Tcp | Self::Udp)
+    }
+}
 
 /// Type of a flow, by source and destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -72,7 +100,7 @@ pub enum FlowState {
 /// Addresses of a flow's client, frontend and backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct FlowPath {
-    pub protocol: Protocol,
+    pub protocol: FlowProtocol,
     pub kind: FlowKind,
     /// Network of the client, or `None` for a flow to a published port.
     pub network: Option<Vni>,
@@ -99,22 +127,20 @@ pub struct FlowPath {
 }
 
 impl FlowPath {
-    /// Replaces the request proxy's aliases. `translated` is the flow as its target receives it. Returns `None` for a
-    /// packet from the proxy whose caller `opener` is unknown.
-    fn without_aliases(mut self, applied: &Applied, opener: EndpointId, translated: &Tuple) -> Option<Self> {
+    /// Replaces the request proxy's aliases, and fills in the names of the client `opener` and the server `target`.
+    /// `endpoint` looks up an endpoint by its ID, and `translated` is the flow as its target receives it. Returns `None`
+    /// for a packet from the proxy whose caller is unknown.
+    fn with_endpoints<'a>(
+        mut self,
+        endpoint: impl Fn(EndpointId) -> Option<&'a Endpoint>,
+        [opener, target]: [EndpointId; 2],
+        translated: &Tuple,
+    ) -> Option<Self> {
         if self.network == Some(PROXY_VNI) {
-            let caller = applied.state.as_ref()?.endpoints.get(&opener)?;
-            (self.network, self.client) = (Some(caller.vni), source(translated));
+            (self.network, self.client) = (Some(endpoint(opener)?.vni), source(translated));
         } else if self.endpoint == PROXY_ENDPOINT {
             self.backend = self.frontend;
         }
-        Some(self)
-    }
-
-    /// Fills in the service and task names of the client `opener` and the server `target`. An endpoint ID of 0 means
-    /// that the endpoint is unknown.
-    fn with_names(mut self, applied: &Applied, opener: EndpointId, target: EndpointId) -> Self {
-        let endpoint = |id| applied.state.as_ref()?.endpoints.get(&id);
         if let Some(caller) = endpoint(opener) {
             (self.caller, self.caller_task) = (caller.service.clone(), Some(caller.task.clone()));
         }
@@ -122,7 +148,7 @@ impl FlowPath {
             self.service = self.service.or_else(|| target.service.clone());
             self.task = Some(target.task.clone());
         }
-        self
+        Some(self)
     }
 }
 
@@ -169,6 +195,17 @@ pub struct LiveFlow {
     pub age: u64,
     /// Time since the client's last packet, in nanoseconds. It can be a few seconds too high.
     pub idle: u64,
+    /// Statistics of the local task's TCP socket, if they were requested and the socket exists.
+    pub socket: Option<SocketStatistics>,
+}
+
+/// Statistics of a TCP socket, from the kernel's `struct tcp_info`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct SocketStatistics {
+    /// Smoothed round-trip time in nanoseconds, or 0 if there is no sample yet.
+    pub rtt: u64,
+    /// Number of segments that the socket has retransmitted.
+    pub retransmissions: u32,
 }
 
 fn source(tuple: &Tuple) -> SocketAddrV4 {
@@ -177,14 +214,6 @@ fn source(tuple: &Tuple) -> SocketAddrV4 {
 
 fn destination(tuple: &Tuple) -> SocketAddrV4 {
     SocketAddrV4::new(tuple.dst.into(), tuple.dport.get())
-}
-
-fn protocol(number: u8) -> Option<Protocol> {
-    match number {
-        TCP => Some(Protocol::Tcp),
-        UDP => Some(Protocol::Udp),
-        _ => None,
-    }
 }
 
 fn kind(number: u8) -> Option<FlowKind> {

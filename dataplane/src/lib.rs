@@ -68,7 +68,10 @@ pub use dataplane::{Config, Dataplane};
 pub use devices::{DeviceError, open_encryption_device};
 pub use edges::EdgeReader;
 pub use error::{ApplyErrors, DataplaneError};
-pub use flow::{FlowCounters, FlowEvent, FlowKind, FlowPath, FlowRecord, FlowState, LiveFlow};
+pub use flow::{
+    FlowCounters, FlowEvent, FlowKind, FlowPath, FlowProtocol, FlowRecord, FlowState, HistoryGap,
+    HistoryQuery, LiveFlow, SocketStatistics,
+};
 pub use host::{HostError, check_kernel};
 pub use map_usage::{FlowTable, MapUsage};
 use mesh_process::clock;

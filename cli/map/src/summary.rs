@@ -57,6 +57,16 @@ impl Health {
     }
 }
 
+/// The note for an edge for which [`has_only_status_codes`] returns `true`.
+pub const STATUS_CODES_NOTE: &str = "Without a proxy, the success rate covers only HTTP status codes, not truncated responses or errors in a body.";
+
+/// Returns whether an edge's success rate includes requests that no proxy has handled. The eBPF programs see only the
+/// status line of their responses.
+pub fn has_only_status_codes(edge: &MapEdge) -> bool {
+    let is_unproxied = |requests: &EdgeRequests| requests.responses.iter().sum::<u64>() > requests.proxied;
+    edge.traffic.requests.as_ref().is_some_and(is_unproxied)
+}
+
 /// Returns the numbers of 4xx responses and of waiting requests, each if it casts doubt on an edge's success rate.
 fn doubts(requests: &EdgeRequests) -> [u64; 2] {
     let client_errors = requests.responses.get(3).copied().filter(|count| *count > requests.total / 2);

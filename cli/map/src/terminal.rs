@@ -18,7 +18,9 @@ use ratatui::widgets::{Paragraph, Row, Table, TableState, Wrap};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::Daemon;
-use crate::summary::{Health, NOT_MEASURED, Summary, number, port_name, rate, request_cells, target_name};
+use crate::summary::{
+    self, Health, NOT_MEASURED, Summary, number, port_name, rate, request_cells, target_name,
+};
 
 /// Time between the end of one refresh and the start of the next.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -270,8 +272,9 @@ impl View {
             let latency =
                 if p50 == NOT_MEASURED { format!("latency {p50}") } else { format!("p50 {p50}, p99 {p99}") };
             let problems = if problems.is_empty() { problems } else { format!(", {problems}") };
+            let basis = if summary::has_only_status_codes(&edge) { " (by status code)" } else { "" };
             Line::from(printable(&format!(
-                "{caller} → {target}: {rate}, success {success}, {latency}, throughput {throughput}{problems}"
+                "{caller} → {target}: {rate}, success {success}{basis}, {latency}, throughput {throughput}{problems}"
             )))
         });
         warning.map(|text| Line::from(printable(text)).yellow()).into_iter().chain(edge).collect()
@@ -369,7 +372,7 @@ fn flow_table<'a>(flows: impl Iterator<Item = &'a Flow>) -> Contents {
     Contents {
         columns: vec![("FROM", 0), ("TO", 0), ("STATE", 11), ("SENT", 7), ("RECEIVED", 8)],
         rows: flows.map(row).collect(),
-        empty: "No tracked flows. A denied connection has no flow; `meshctl flow watch` shows it as it happens.",
+        empty: "No tracked flows. A denied connection has no flow; `meshctl flow ls --since 10m` shows it.",
     }
 }
 

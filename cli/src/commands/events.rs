@@ -18,7 +18,7 @@ use crate::parse::time::timestamp;
 /// Arguments of `meshctl events`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl events\n  meshctl events --filter type=service --filter event=update\n  meshctl events --filter type=task --filter service=web\n  meshctl events --filter type=audit --since 24h --until 0s\n  meshctl events --since 10m --until 0s\n  meshctl events --format '{{.Type}} {{.Action}} {{.Actor.Attributes.name}}'"
+    after_help = "Examples:\n  meshctl events\n  meshctl events --filter type=service --filter event=update\n  meshctl events --filter type=task --filter service=web\n  meshctl events --filter type=audit --since 24h --until 0s\n  meshctl events --filter event=task_failed --since 1h --until 0s\n  meshctl events --since 10m --until 0s\n  meshctl events --format '{{.Type}} {{.Action}} {{.Actor.Attributes.name}}'"
 )]
 pub struct EventsArgs {
     /// Filter output by type (such as container, node, service, network, task or audit), event (such as create or

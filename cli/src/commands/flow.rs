@@ -1,6 +1,8 @@
 //! The `meshctl flow` command, which shows the flows (connections) of the cluster or of one node.
 
 use clap::{Args, Subcommand};
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use mesh_api::engine::filter::Filters;
 use mesh_api::human::short_task_name;
 use mesh_api::mesh::Flow;
@@ -13,22 +15,26 @@ use crate::output::Output;
 use crate::output::list::{ListArgs, Listing, Row, key_value};
 use crate::output::template::Template;
 use crate::output::text::{go_duration, human_size, printable, short_duration};
+use crate::parse::time::timestamp;
 
 /// Help text for the filters that `flow ls` and `flow watch` share.
-const FILTERS: &str = "Filters: node, service (either end), caller, target, address, port, protocol=tcp|udp, kind=vip|direct|published|egress";
+const FILTERS: &str = "Filters: node, service (either end), caller, target, address, port, protocol=tcp|udp|icmp|other, kind=vip|direct|published|egress";
+
+/// Help text for the filters that apply only to events.
+const EVENT_FILTERS: &str = "event=new|closed|refused|dropped|audited, reason";
 
 /// Subcommands of `meshctl flow`.
 #[derive(Debug, Subcommand)]
 pub enum Verb {
-    /// List tracked flows. A manager lists the flows of all nodes, and a worker lists its own
+    /// List tracked flows, or past flow events. A manager lists the flows of all nodes, and a worker lists its own
     #[command(
         alias = "list",
-        after_help = format!("{FILTERS}, state=opening|replied|established|closing|refused\n\nExamples:\n  meshctl flow ls\n  meshctl flow ls --filter service=web --filter node=n2")
+        after_help = format!("{FILTERS}, state=opening|replied|established|closing|refused\nWith --since, instead of state: {EVENT_FILTERS}\n\nExamples:\n  meshctl flow ls\n  meshctl flow ls --filter service=web --filter node=n2\n  meshctl flow ls --since 10m --filter event=dropped\n  meshctl flow ls --rtt --filter target=db")
     )]
     Ls(LsArgs),
     /// Stream flows as they are opened, closed, refused or dropped
     #[command(
-        after_help = format!("{FILTERS}, event=new|closed|refused|dropped|audited\n\nExamples:\n  meshctl flow watch\n  meshctl flow watch --filter service=web --format json\n  meshctl flow watch --requests --filter target=api")
+        after_help = format!("{FILTERS}, {EVENT_FILTERS}\n\nExamples:\n  meshctl flow watch\n  meshctl flow watch --filter service=web --format json\n  meshctl flow watch --requests --filter target=api")
     )]
     Watch(WatchArgs),
 }
@@ -38,7 +44,17 @@ pub enum Verb {
 pub struct LsArgs {
     #[command(flatten)]
     list: ListArgs,
-    /// Maximum number of flows to list, divided equally among the nodes (at most 20000)
+    /// List the flow events since a timestamp (such as 2026-01-31T12:00:00Z) or a relative time (such as 10m)
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// List the flow events before this time (same formats as --since)
+    #[arg(long, value_name = "TIME", requires = "since")]
+    until: Option<String>,
+    /// Show the round-trip time and the retransmissions of open TCP connections
+    #[arg(long, conflicts_with = "since")]
+    rtt: bool,
+    /// Maximum number of flows to list, divided equally among the nodes (at most 20000). Open flows and failures take
+    /// precedence
     #[arg(long, value_name = "N", default_value_t = 20_000)]
     limit: u32,
     /// Show only the flows of this node, without contacting a manager
@@ -82,7 +98,20 @@ const FIELDS: &[(&str, &str)] = &[
     ("Handshake", "HANDSHAKE"),
     ("Caller", "CALLER SERVICE"),
     ("CallerTask", "CALLER"),
+    ("RTT", "RTT"),
+    ("Retransmissions", "RETRANS"),
+    ("Time", "TIME"),
+    ("Event", "EVENT"),
+    ("Reason", "REASON"),
+    ("Source", "SOURCE"),
+    ("Destination", "DESTINATION"),
 ];
+
+/// The default columns with `--since`.
+const PAST_COLUMNS: &[&str] = &["Time", "Node", "Event", "Source", "Destination", "Service", "Reason"];
+
+/// The default columns with `--rtt`.
+const RTT_COLUMNS: &[&str] = &["Node", "Source", "Destination", "Service", "State", "RTT", "Retransmissions"];
 
 const COLUMNS: &[&str] = &[
     "Node",
@@ -108,14 +137,29 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
 }
 
 async fn list(args: &LsArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let mut flows =
-        Flows::open(client, args.local, &args.list.filters(), &format!("flows?limit={}&", args.limit))
-            .await?;
-    let mut rows = Vec::new();
-    while let Some(flow) = flows.next(output).await? {
+    let mut resource = format!("flows?limit={}&rtt={}&", args.limit, args.rtt);
+    let (now, zone) = (Timestamp::now(), TimeZone::system());
+    for (name, text) in [("since", &args.since), ("until", &args.until)] {
+        if let Some(text) = text {
+            let time =
+                timestamp(text, now, &zone).map_err(|why| CliError::Usage(format!("--{name}: {why}")))?;
+            resource.extend([name, "=", &time, "&"]);
+        }
+    }
+    let mut flows = Flows::open(client, args.local, &args.list.filters(), &resource).await?;
+    let (mut rows, is_short) = (Vec::new(), args.list.is_table() && !args.list.no_trunc);
+    while let Some(mut flow) = flows.next(output).await? {
+        if let Some((seconds, _)) = flow.time.split_once('.').filter(|_| is_short) {
+            flow.time = format!("{seconds}Z");
+        }
         rows.push(row(flow));
     }
-    Listing { fields: FIELDS, columns: COLUMNS, rows }.show(&args.list, output)
+    let columns = match args.since {
+        Some(_) => PAST_COLUMNS,
+        None if args.rtt => RTT_COLUMNS,
+        None => COLUMNS,
+    };
+    Listing { fields: FIELDS, columns, rows }.show(&args.list, output)
 }
 
 /// A stream of flows from the daemon.
@@ -154,6 +198,9 @@ impl Flows {
 
 fn row(flow: Flow) -> Row {
     let seconds = i64::try_from(flow.idle / 1_000_000_000 * 1_000_000_000).unwrap_or(i64::MAX);
+    let caller = short_task_name(&flow.caller_task).to_owned();
+    let source = if caller.is_empty() { flow.client.trim_end_matches(":0") } else { &caller }.to_owned();
+    let destination = format!("{}/{}", flow.frontend.trim_end_matches(":0"), flow.protocol);
     let cells = [
         flow.client,
         flow.protocol,
@@ -171,7 +218,14 @@ fn row(flow: Flow) -> Row {
         size(flow.received),
         short_duration(flow.handshake),
         flow.caller,
-        short_task_name(&flow.caller_task).to_owned(),
+        caller,
+        short_duration(flow.rtt),
+        flow.retransmissions.map_or_else(|| "-".to_owned(), |count| count.to_string()),
+        flow.time,
+        flow.event,
+        flow.reason,
+        source,
+        destination,
     ];
     Row::new(FIELDS, cells)
 }

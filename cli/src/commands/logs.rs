@@ -51,7 +51,7 @@ pub struct LogFlags {
     #[arg(short, long)]
     follow: bool,
     /// Show logs since a timestamp (such as 2026-01-31T12:00:00Z or a Unix time in seconds) or a relative time (such as
-    /// 10m)
+    /// 10m). For a service or stack, this includes tasks that are no longer in the task history
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
     /// Show logs before this time (same formats as --since)
@@ -80,7 +80,7 @@ pub struct LogFlags {
 impl LogFlags {
     /// Returns the API path for the logs of the stack, service or task at `object`, ready for further query parameters.
     pub fn path(&self, object: &str) -> String {
-        format!("{object}/logs?details={}&", !self.raw)
+        format!("{object}/logs?details={}&retained={}&", !self.raw, self.since.is_some())
     }
 }
 
@@ -254,13 +254,19 @@ impl Reader<'_> {
         let prefix = if self.args.no_resolve {
             format!("{id}@{node}    | ")
         } else {
-            let task: Task = self.client.http().get(&format!("/tasks/{id}")).await?;
-            let service = self.client.service(&task.service_id).await.map(|service| service.spec.name);
+            // The daemon sends the slot of a task that can no longer be inspected.
+            let slot = match value("mesh.task.slot") {
+                slot if slot.is_empty() => {
+                    self.client.http().get::<Task>(&format!("/tasks/{id}")).await?.slot_name()
+                }
+                slot => slot,
+            };
+            let service_id = value("com.docker.swarm.service.id");
+            let service = self.client.service(&service_id).await.map(|service| service.spec.name);
             let hostname = self.hostname(&node).await;
             let id = if self.args.no_trunc { id.clone() } else { short_id(&id) };
             let id = if self.args.no_task_ids { String::new() } else { format!(".{id}") };
-            let slot = task.slot_name();
-            format!("{}.{slot}{id}@{hostname}    | ", service.unwrap_or(task.service_id))
+            format!("{}.{slot}{id}@{hostname}    | ", service.unwrap_or(service_id))
         };
         self.prefixes.insert(value("com.docker.swarm.task.id"), prefix.clone());
         Ok(prefix)

@@ -10,7 +10,7 @@ use mesh_api::engine::filter::Filters;
 use mesh_api::map::{MapEdge, MethodTraffic, ServiceMap, Skew, TaskTraffic};
 use mesh_api::percent_encode;
 use mesh_map::dashboard::Dashboard;
-use mesh_map::summary::{NOT_MEASURED, Summary, request_cells};
+use mesh_map::summary::{NOT_MEASURED, STATUS_CODES_NOTE, Summary, has_only_status_codes, request_cells};
 use mesh_map::{Daemon, export, learn, terminal};
 
 use crate::client::Client;
@@ -254,6 +254,9 @@ pub async fn map(args: &MapArgs, client: &Client, output: &mut Output) -> Result
                 .show(&list, output)?;
             if map.edges.is_empty() && list.is_table() {
                 output.note(&format!("There was no traffic {}.", args.since.describe()));
+            }
+            if format.is_none() && map.edges.iter().any(has_only_status_codes) {
+                output.note(STATUS_CODES_NOTE);
             }
         }
     }

@@ -35,9 +35,6 @@ use crate::host::{self, HostError};
 use crate::interface_names;
 use crate::plan::{Attachment, Hook};
 
-/// Size of the flow record ring buffer, in bytes.
-pub const RECORD_BYTES: u32 = 256 << 10;
-
 const REPLACEMENT_SUFFIX: &str = "-new";
 
 /// A map could not be opened, read or written.
@@ -149,7 +146,7 @@ fn layouts() -> Vec<MapLayout> {
         layout::<u32, TaskCounters>(map::TASK_TRAFFIC, MapType::Hash, None),
         layout::<u64, EdgeUsage>(map::EDGE_QUOTAS, MapType::Hash, None),
         layout::<u32, u32>(map::EDGE_METRICS, MapType::Array, Some(1)),
-        layout::<(), ()>(map::FLOW_RECORDS, MapType::RingBuf, Some(RECORD_BYTES)),
+        layout::<(), ()>(map::FLOW_RECORDS, MapType::RingBuf, Some(mesh_abi::record::RING_BYTES)),
         layout::<u32, Count>(map::COUNTERS, MapType::PerCpuArray, Some(COUNTERS_LEN)),
         layout::<u32, u64>(map::DROPS, MapType::PerCpuArray, Some(DROPS_LEN)),
     ]

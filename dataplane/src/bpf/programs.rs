@@ -9,7 +9,7 @@ use aya::{Ebpf, EbpfError};
 use mesh_abi::allowance::{self, Share};
 use mesh_abi::{map, program};
 
-use super::pins::{BpfMapError, FlowCapacity, Pins, RECORD_BYTES};
+use super::pins::{BpfMapError, FlowCapacity, Pins};
 use super::tcx::{self, TcxError, root_cause};
 use super::xdp::{self, XdpMode, XdpStatus};
 use crate::bpf::object::{OBJECT, load_with_retry};
@@ -94,7 +94,7 @@ impl Programs {
             entries
         });
         let (shares, slots) = allowance::shares(opening, requests);
-        loader.map_max_entries(map::EXCESS_ENTRIES, slots).map_max_entries(map::FLOW_RECORDS, RECORD_BYTES);
+        loader.map_max_entries(map::EXCESS_ENTRIES, slots);
         let mut object = loader.load(OBJECT).map_err(|source| LoadError::Object { source })?;
         write_shares(&mut object, &shares).map_err(|error| LoadError::Object { source: error.into() })?;
         let mut programs = Self { object, pins: pins.clone(), netns: netns.clone() };

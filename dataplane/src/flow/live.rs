@@ -5,35 +5,40 @@ use mesh_abi::conntrack::{Direction, Flow, FlowKey, INBOUND, REFUSED, SECOND, id
 use mesh_abi::map;
 use mesh_abi::meter::{self, Meter};
 
-use super::{FlowCounters, FlowPath, FlowState, LiveFlow};
+use super::{FlowCounters, FlowPath, FlowProtocol, FlowState, LiveFlow, TaskSockets};
 use crate::bpf::maps::Hash;
 use crate::bpf::pins::{BpfMapError, Pins};
 use crate::reconciler::Applied;
 
-/// Returns up to `limit` flows from the conntrack maps, in map iteration order. Skips flows for which the predicate
-/// `wanted` returns `false`.
+/// Returns up to `limit` flows for which `wanted` returns `true`. Open flows come first, and closed ones only fill the
+/// remaining space. With `sockets`, TCP flows get the statistics of their sockets.
 pub fn live_flows(
     pins: &Pins,
     applied: &Applied,
-    now: u64,
     limit: usize,
+    mut sockets: Option<TaskSockets>,
     wanted: impl Fn(&LiveFlow) -> bool,
 ) -> Result<Vec<LiveFlow>, BpfMapError> {
-    let meters = pins.open(map::METERS)?;
-    let mut flows = Vec::new();
+    let (meters, now) = (pins.open(map::METERS)?, crate::clock::monotonic_now());
+    let (mut open, mut closed) = (Vec::new(), Vec::new());
     for name in map::FLOW_MAPS {
         Hash::open(pins, name)?.walk(|key: FlowKey, flow: Flow| {
-            if flows.len() < limit {
-                let found = read(&key, &flow, applied, now).filter(&wanted);
-                flows.extend(found.map(|live| LiveFlow {
-                    figures: read_counters(&meters, meter::tag(&key, &flow)),
-                    ..live
-                }));
+            if let Some(live) = read(&key, &flow, applied, now).filter(&wanted) {
+                let is_closed = matches!(live.state, FlowState::Closing | FlowState::Refused);
+                let list = if is_closed { &mut closed } else { &mut open };
+                if list.len() < limit {
+                    list.push((key, flow, live));
+                }
             }
-            flows.len() < limit
+            open.len() < limit
         })?;
     }
-    Ok(flows)
+    let measure = |(key, flow, live): (FlowKey, Flow, LiveFlow)| LiveFlow {
+        figures: read_counters(&meters, meter::tag(&key, &flow)),
+        socket: sockets.as_mut().and_then(|sockets| sockets.statistics(&key, &flow)),
+        ..live
+    };
+    Ok(open.into_iter().chain(closed).take(limit).map(measure).collect())
 }
 
 /// Converts the conntrack entry for a flow's original direction into a `LiveFlow`. Returns `None` for reply-direction
@@ -48,7 +53,7 @@ fn read(key: &FlowKey, flow: &Flow, applied: &Applied, now: u64) -> Option<LiveF
         return None;
     }
     let path = FlowPath {
-        protocol: super::protocol(key.protocol)?,
+        protocol: Some(FlowProtocol::of(key.protocol)).filter(|protocol| protocol.has_ports())?,
         kind: super::kind(flow.kind)?,
         network: super::network(key.vni),
         client: super::source(&key.tuple),
@@ -63,12 +68,10 @@ fn read(key: &FlowKey, flow: &Flow, applied: &Applied, now: u64) -> Option<LiveF
     };
     let age = now.saturating_sub(u64::from(flow.created) * SECOND);
     let state = if flow.flags & REFUSED == 0 { super::state(flow.state)? } else { FlowState::Refused };
+    let endpoint = |id| applied.state.as_ref()?.endpoints.get(&id);
     Some(LiveFlow {
-        path: path.without_aliases(applied, flow.opener, &flow.rewrite)?.with_names(
-            applied,
-            flow.opener,
-            flow.backend,
-        ),
+        path: path.with_endpoints(endpoint, [flow.opener, flow.backend], &flow.rewrite)?,
+        socket: None,
         figures: None,
         state,
         age,

@@ -6,77 +6,134 @@ use std::time::Duration;
 use aya::maps::{MapData, RingBuf};
 use mesh_abi::drop::DropReason;
 use mesh_abi::net::{Endpoint, EndpointKey};
-use mesh_abi::record::{Event, FlowRecord as Raw};
+use mesh_abi::record::{Event, FlowRecord as Raw, RING_BYTES};
 use mesh_policy::Label;
 use mesh_process::essential;
-use tokio::sync::{broadcast, watch};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use super::{FlowCounters, FlowEvent, FlowPath, FlowRecord};
+use super::history::{History, Stored};
+use super::{FlowCounters, FlowEvent, FlowPath, FlowProtocol, FlowRecord};
 use crate::bpf::maps::Hash;
 use crate::bpf::sys;
+use crate::clock::monotonic_now;
+use crate::desired::{self, EndpointId};
 use crate::reconciler::Applied;
 
 /// Maximum number of records read before yielding to other tokio tasks.
 const BATCH: usize = 256;
 
+/// Number of batches that empty a full ring buffer.
+const BATCHES_MAX: usize = RING_BYTES as usize / size_of::<Raw>() / BATCH + 1;
+
 /// Polling interval of the ring buffer. The eBPF programs only send a wakeup once the buffer is a quarter full.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Spawns a task that sends every record from `ring` to `records`. `endpoints` is the `ENDPOINTS` map. The task runs
-/// until it is aborted or polling `ring` fails.
-pub fn spawn_reader(
-    ring: RingBuf<MapData>,
-    endpoints: Hash<EndpointKey, Endpoint>,
-    applied: watch::Receiver<Applied>,
-    records: broadcast::Sender<FlowRecord>,
-) -> io::Result<JoinHandle<()>> {
-    let mut ring = sys::watch_ring(ring)?;
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    Ok(essential::spawn_forever("flow record reader", async move {
-        loop {
-            tokio::select! {
-                _ = ticks.tick() => {}
-                ready = ring.readable_mut() => match ready {
-                    Ok(mut ready) => ready.clear_ready(),
-                    Err(_) => return,
+/// Maximum number of flow records buffered for a slow subscriber. Older records are dropped.
+const SUBSCRIBER_BUFFER: usize = 4096;
+
+/// A handle to the task that reads the flow records and keeps their history.
+pub struct Records {
+    live: broadcast::Sender<FlowRecord>,
+    requests: mpsc::Sender<oneshot::Sender<History>>,
+}
+
+impl Records {
+    /// Spawns the task that reads `ring`. `endpoints` is the `ENDPOINTS` map. The task runs until it is aborted or
+    /// polling `ring` fails.
+    pub fn start(
+        ring: RingBuf<MapData>,
+        endpoints: Hash<EndpointKey, Endpoint>,
+        applied: watch::Receiver<Applied>,
+    ) -> io::Result<(Self, JoinHandle<()>)> {
+        let mut ring = sys::watch_ring(ring)?;
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (live, (requests, mut requested)) = (broadcast::channel(SUBSCRIBER_BUFFER).0, mpsc::channel(1));
+        let handle = Self { live: live.clone(), requests };
+        let mut reader = Reader { endpoints, applied, live, history: History::new(monotonic_now()) };
+        let task = essential::spawn_forever("flow record reader", async move {
+            loop {
+                let request = tokio::select! {
+                    _ = ticks.tick() => None,
+                    Some(request) = requested.recv() => Some(request),
+                    ready = ring.readable_mut() => {
+                        let Ok(mut ready) = ready else { return };
+                        ready.clear_ready();
+                        None
+                    }
+                };
+                for _ in 0..BATCHES_MAX {
+                    if reader.read_batch(ring.get_mut()) < BATCH {
+                        break;
+                    }
+                    tokio::task::yield_now().await;
+                }
+                if let Some(reply) = request {
+                    drop(reply.send(reader.history.clone()));
                 }
             }
-            while forward_batch(ring.get_mut(), &endpoints, &applied, &records) == BATCH {
-                tokio::task::yield_now().await;
+        });
+        Ok((handle, task))
+    }
+
+    pub fn subscribe(&self) -> broadcast::Receiver<FlowRecord> {
+        self.live.subscribe()
+    }
+
+    /// Returns a copy of the history that includes every record written before this call, or `None` if the task has
+    /// stopped. Blocks the calling thread.
+    pub fn history(&self) -> Option<History> {
+        let (reply, history) = oneshot::channel();
+        self.requests.blocking_send(reply).ok()?;
+        history.blocking_recv().ok()
+    }
+}
+
+struct Reader {
+    endpoints: Hash<EndpointKey, Endpoint>,
+    applied: watch::Receiver<Applied>,
+    live: broadcast::Sender<FlowRecord>,
+    history: History,
+}
+
+impl Reader {
+    /// Moves up to [`BATCH`] records from `ring` to the history and the subscribers. Returns the number of records.
+    fn read_batch(&mut self, ring: &mut RingBuf<MapData>) -> usize {
+        let (applied, is_watched) = (self.applied.borrow().clone(), self.live.receiver_count() != 0);
+        let mut taken = 0;
+        while taken < BATCH
+            && let Some(item) = ring.next()
+        {
+            taken += 1;
+            let Some(mut raw) = sys::read_value::<Raw>(&item) else { continue };
+            let mut target = raw.backend;
+            // A dropped or audited packet has no conntrack entry, so look up its endpoints by address.
+            if target == 0 {
+                let vni = raw.vni;
+                let id_at = |address| self.endpoints.get(&EndpointKey { vni, address }).map_or(0, |it| it.id);
+                target = id_at(raw.original.dst);
+                if raw.opener == 0 {
+                    raw.opener = id_at(raw.original.src);
+                }
+            }
+            let stored = self.history.push(raw, target, &applied);
+            if is_watched && let Some(record) = self.history.decode(&stored) {
+                // Ignore a send error, which only means that the last subscriber has just left.
+                drop(self.live.send(record));
             }
         }
-    }))
-}
-
-/// Reads up to [`BATCH`] flow records from `ring` and sends them to `records`. Returns the number of records read.
-fn forward_batch(
-    ring: &mut RingBuf<MapData>,
-    endpoints: &Hash<EndpointKey, Endpoint>,
-    applied: &watch::Receiver<Applied>,
-    records: &broadcast::Sender<FlowRecord>,
-) -> usize {
-    let applied = applied.borrow().clone();
-    let endpoint_at = |key| endpoints.get(&key).map_or(0, |endpoint: Endpoint| endpoint.id);
-    let mut taken = 0;
-    while taken < BATCH
-        && let Some(item) = ring.next()
-    {
-        taken += 1;
-        if records.receiver_count() != 0 {
-            // Ignore send errors, which only mean that the last subscriber has just left.
-            read(&item, &applied, endpoint_at).map(|record| records.send(record).ok());
-        }
+        taken
     }
-    taken
 }
 
-/// Parses a flow record from the eBPF ring buffer. Returns `None` if it is truncated, or if its event type, drop
-/// reason, protocol or flow kind is unknown. `endpoint_at` looks up an endpoint ID by address, and returns 0 if there
-/// is none.
-fn read(bytes: &[u8], applied: &Applied, endpoint_at: impl Fn(EndpointKey) -> u32) -> Option<FlowRecord> {
-    let raw: Raw = sys::read_value(bytes)?;
+/// Decodes a record whose destination is `service`. Returns `None` if its event type, drop reason or flow kind is
+/// unknown, and for a ping that has passed. `endpoint` looks up an endpoint by its ID.
+pub(super) fn decode<'a>(
+    Stored { raw, target, .. }: &Stored,
+    service: Option<String>,
+    endpoint: impl Fn(EndpointId) -> Option<&'a desired::Endpoint>,
+) -> Option<FlowRecord> {
     let reason =
         || DropReason::ALL.iter().find(|reason| **reason as u8 == raw.reason).map(|reason| reason.name());
     let event = match raw.event {
@@ -87,28 +144,25 @@ fn read(bytes: &[u8], applied: &Applied, endpoint_at: impl Fn(EndpointKey) -> u3
         number if number == Event::Audited as u8 => FlowEvent::Audited(reason()?),
         _ => return None,
     };
+    let protocol = FlowProtocol::of(raw.protocol);
+    if !protocol.has_ports() && raw.reason == 0 {
+        return None;
+    }
     let path = FlowPath {
-        protocol: super::protocol(raw.protocol)?,
+        protocol,
         kind: super::kind(raw.kind)?,
         network: super::network(raw.vni),
         client: super::source(&raw.original),
         frontend: super::destination(&raw.original),
         backend: super::destination(&raw.translated),
         endpoint: raw.backend,
-        service: applied.services.name(raw.service).map(str::to_owned),
+        service,
         task: None,
         caller: None,
         caller_task: None,
         ingress_node: super::node(raw.node),
     };
-    // A rejected or audited packet has no conntrack entry, so its record has no endpoint IDs. Look them up by address.
-    let [opener, target] = match raw.backend {
-        0 => [raw.original.src, raw.original.dst]
-            .map(|address| endpoint_at(EndpointKey { vni: raw.vni, address })),
-        backend => [raw.opener, backend],
-    };
-    let path =
-        path.without_aliases(applied, raw.opener, &raw.translated)?.with_names(applied, opener, target);
+    let path = path.with_endpoints(endpoint, [raw.opener, *target], &raw.translated)?;
     let figures = (raw.is_metered != 0).then(|| FlowCounters::new(raw.bytes, raw.handshake));
     let labels = [
         (DropReason::PolicyAllow, Label::Allow),
@@ -123,8 +177,13 @@ fn read(bytes: &[u8], applied: &Applied, endpoint_at: impl Fn(EndpointKey) -> u3
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::desired::Protocol;
     use crate::flow::FlowKind;
+
+    fn read(bytes: &[u8]) -> Option<FlowRecord> {
+        let mut history = History::new(0);
+        let stored = history.push(sys::read_value(bytes)?, 0, &Applied::default());
+        history.decode(&stored)
+    }
 
     fn record() -> Vec<u8> {
         let mut bytes = Vec::new();
@@ -142,10 +201,10 @@ mod tests {
 
     #[test]
     fn record_written_by_ebpf_programs_is_parsed() {
-        let read = read(&record(), &Applied::default(), |_| 0).unwrap();
+        let read = read(&record()).unwrap();
         assert_eq!((read.at, read.event), (7, FlowEvent::New));
         let path = read.path;
-        assert_eq!((path.protocol, path.kind, path.network), (Protocol::Tcp, FlowKind::Published, None));
+        assert_eq!((path.protocol, path.kind, path.network), (FlowProtocol::Tcp, FlowKind::Published, None));
         assert_eq!(path.client.to_string(), "192.0.2.200:40000");
         assert_eq!(path.frontend.to_string(), "192.0.2.11:8080");
         assert_eq!(path.backend.to_string(), "10.0.0.3:80");
@@ -156,7 +215,7 @@ mod tests {
     fn unknown_or_truncated_records_are_skipped() {
         let mut unknown = record();
         unknown[49] = 9;
-        assert_eq!(read(&unknown, &Applied::default(), |_| 0), None);
-        assert_eq!(read(&record()[..40], &Applied::default(), |_| 0), None);
+        assert_eq!(read(&unknown), None);
+        assert_eq!(read(&record()[..40]), None);
     }
 }

@@ -1,4 +1,5 @@
-//! Uses `sock_diag(7)` to check whether a local task still has a socket for a TCP connection.
+//! Uses `sock_diag(7)` to check whether a local task still has a socket for a TCP connection, and to read its
+//! statistics.
 //!
 //! A missing socket does not prove that the connection has ended, because a task may forward packets for other hosts.
 
@@ -7,19 +8,26 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 
-use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind};
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, TCP};
 use mesh_abi::proxy::{PROXY_ADDRESS, PROXY_VNI};
 use netlink_packet_core::{NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload};
 use netlink_packet_sock_diag::SockDiagMessage;
 use netlink_packet_sock_diag::constants::{AF_INET, IPPROTO_TCP, TCP_CLOSE, TCP_LISTEN, TCP_TIME_WAIT};
-use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
+use netlink_packet_sock_diag::inet::{
+    ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags, nlas::Nla,
+};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use netlink_sys::{Socket, SocketAddr};
 use tokio::sync::watch;
 
+use super::SocketStatistics;
 use crate::desired::{DesiredState, Vni};
 use crate::netns::Netns;
 use crate::reconciler::Applied;
+
+/// Offsets of `tcpi_rtt`, in microseconds, and of `tcpi_total_retrans` in `struct tcp_info` (`linux/tcp.h`).
+const RTT_OFFSET: usize = 68;
+const RETRANSMISSIONS_OFFSET: usize = 100;
 
 /// The state of a TCP connection in its local task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,18 +76,29 @@ impl TaskSockets {
     /// loaded.
     pub fn state(&mut self, key: &FlowKey, flow: &Flow) -> SocketState {
         let connection = Connection::new(key, flow);
-        let owner = if connection.vni == PROXY_VNI { PROXY_ADDRESS.into() } else { *connection.local.ip() };
-        let address = (connection.vni, owner);
-        let Some(tasks) = &self.tasks else { return SocketState::Open };
-        let Some(netns) = tasks.get(&address) else { return SocketState::Closed };
+        if self.tasks.as_ref().is_some_and(|tasks| !tasks.contains_key(&connection.owner())) {
+            return SocketState::Closed;
+        }
+        // If the `sock_diag` query fails, assume that the socket exists, so that no live connection is deleted.
+        self.netlink(&connection)
+            .and_then(|socket| connection.state(socket).ok())
+            .unwrap_or(SocketState::Open)
+    }
+
+    /// Returns the statistics of the local task's socket for a flow. Returns `None` if the flow is not TCP, or if the
+    /// socket is closed or cannot be queried.
+    pub fn statistics(&mut self, key: &FlowKey, flow: &Flow) -> Option<SocketStatistics> {
+        let connection = (key.protocol == TCP).then(|| Connection::new(key, flow))?;
+        connection.statistics(self.netlink(&connection)?)
+    }
+
+    /// Returns a `sock_diag` socket in the network namespace of the connection's task.
+    fn netlink(&mut self, connection: &Connection) -> Option<&Socket> {
+        let netns = self.tasks.as_ref()?.get(&connection.owner())?;
         if !self.open.contains_key(netns) {
             self.open.insert(netns.clone(), open(netns));
         }
-        // If the `sock_diag` query fails, assume that the socket exists, so that no live connection is deleted.
-        self.open[netns]
-            .as_ref()
-            .and_then(|socket| connection.state(socket).ok())
-            .unwrap_or(SocketState::Open)
+        self.open[netns].as_ref()
     }
 }
 
@@ -89,6 +108,10 @@ fn namespaces(state: &DesiredState) -> HashMap<(Vni, Ipv4Addr), PathBuf> {
 
 fn open(netns: &Path) -> Option<Socket> {
     Netns::open(netns).ok()?.run(|| Socket::new(NETLINK_SOCK_DIAG).ok()).ok()?
+}
+
+fn is_open(socket: &InetResponse) -> bool {
+    !matches!(socket.header.state, TCP_CLOSE | TCP_LISTEN | TCP_TIME_WAIT)
 }
 
 /// A TCP connection from the local task's point of view.
@@ -111,22 +134,41 @@ impl Connection {
         Self { vni, local: super::source(&sent), remote: super::destination(&sent) }
     }
 
-    /// Looks up the socket that would receive a segment of this connection.
+    /// Returns the VNI and address of the task that has the socket.
+    fn owner(&self) -> (Vni, Ipv4Addr) {
+        (self.vni, if self.vni == PROXY_VNI { PROXY_ADDRESS.into() } else { *self.local.ip() })
+    }
+
     fn state(&self, socket: &Socket) -> io::Result<SocketState> {
-        socket.send_to(&self.request(), &SocketAddr::new(0, 0), 0)?;
+        Ok(match self.look_up(socket, ExtensionFlags::empty())? {
+            Some(found) if is_open(&found) => SocketState::Open,
+            Some(_) => SocketState::Closed,
+            None => SocketState::Absent,
+        })
+    }
+
+    fn statistics(&self, socket: &Socket) -> Option<SocketStatistics> {
+        let found = self.look_up(socket, ExtensionFlags::INFO).ok()?.filter(|found| is_open(found))?;
+        let info =
+            found.nlas.iter().find_map(|nla| if let Nla::TcpInfo(info) = nla { Some(info) } else { None })?;
+        let field = |offset: usize| Some(u32::from_ne_bytes(*info.get(offset..)?.first_chunk()?));
+        let rtt = u64::from(field(RTT_OFFSET)?) * 1_000;
+        Some(SocketStatistics { rtt, retransmissions: field(RETRANSMISSIONS_OFFSET)? })
+    }
+
+    /// Looks up the socket that would receive a segment of this connection.
+    fn look_up(&self, socket: &Socket, extensions: ExtensionFlags) -> io::Result<Option<Box<InetResponse>>> {
+        socket.send_to(&self.request(extensions), &SocketAddr::new(0, 0), 0)?;
         let (response, _) = socket.recv_from_full()?;
         let response = NetlinkMessage::deserialize(&response)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         Ok(match response.payload {
-            NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(found)) => match found.header.state {
-                TCP_CLOSE | TCP_LISTEN | TCP_TIME_WAIT => SocketState::Closed,
-                _ => SocketState::Open,
-            },
-            _ => SocketState::Absent,
+            NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(found)) => Some(found),
+            _ => None,
         })
     }
 
-    fn request(&self) -> Vec<u8> {
+    fn request(&self, extensions: ExtensionFlags) -> Vec<u8> {
         let socket_id = SocketId {
             source_port: self.local.port(),
             destination_port: self.remote.port(),
@@ -138,7 +180,7 @@ impl Connection {
         let inet_request = InetRequest {
             family: AF_INET,
             protocol: IPPROTO_TCP,
-            extensions: ExtensionFlags::empty(),
+            extensions,
             states: StateFlags::all(),
             socket_id,
         };
@@ -157,7 +199,7 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     use mesh_abi::Be16;
-    use mesh_abi::conntrack::{TCP, Tuple};
+    use mesh_abi::conntrack::Tuple;
 
     use super::*;
 
@@ -204,6 +246,8 @@ mod tests {
         let socket = Socket::new(NETLINK_SOCK_DIAG).unwrap();
         let is_alive = || connection.state(&socket).unwrap() == SocketState::Open;
         assert!(is_alive());
+        let SocketStatistics { rtt, retransmissions } = connection.statistics(&socket).unwrap();
+        assert!((1_000..1_000_000_000).contains(&rtt) && retransmissions == 0, "{rtt} {retransmissions}");
         client.shutdown(std::net::Shutdown::Write).unwrap();
         assert!(is_alive(), "a half-closed connection should still have a socket");
         drop(served);
@@ -211,6 +255,7 @@ mod tests {
         assert!(!is_alive(), "socket should be closed or in TIME-WAIT");
         let listening = Connection { vni: 1, local: v4(listener.local_addr().unwrap()), remote: local };
         assert_eq!(listening.state(&socket).unwrap(), SocketState::Closed);
+        assert_eq!(listening.statistics(&socket), None);
         let forwarded = Connection { local: "192.0.2.1:1".parse().unwrap(), ..listening };
         assert_eq!(forwarded.state(&socket).unwrap(), SocketState::Absent);
     }

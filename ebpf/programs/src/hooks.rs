@@ -34,7 +34,7 @@ use mesh_abi::conntrack::{FlowKey, Tuple};
 use mesh_abi::policy::{PolicyQuery, QUERY_OFFSET, UNKNOWN_ENDPOINT};
 use mesh_abi::{Be16, counter::Path, drop::DropReason, probe::CHECK_VNI};
 
-use crate::conntrack::{expiry, flow_cache};
+use crate::conntrack::{expiry, flow_cache, records};
 use crate::maps::PAUSED_UNTIL;
 use crate::packet::early_fragments;
 use crate::packet::skb::{Skb, now};
@@ -62,7 +62,7 @@ macro_rules! run {
                 let verdict = match $program(skb) {
                     Ok(verdict) => verdict,
                     Err(Reject { reason, .. }) => {
-                        count_drop(reason);
+                        report_drop(skb, reason);
                         Verdict::DROP
                     }
                 };
@@ -81,7 +81,7 @@ pub fn task_egress(ctx: TcContext) -> i32 {
         return drop_tagged(Skb(ctx.skb.skb));
     }
     if Skb(ctx.skb.skb).has_forged_offload() {
-        count_drop(DropReason::ForgedOffload);
+        report_drop(Skb(ctx.skb.skb), DropReason::ForgedOffload);
         return finish(Skb(ctx.skb.skb), Verdict::DROP);
     }
     run!(ctx, task::from_task, flow_cache::task_fast_path)
@@ -99,7 +99,7 @@ pub fn proxy_egress(ctx: TcContext) -> i32 {
 /// hook.
 #[classifier]
 pub fn task_ingress(ctx: TcContext) -> i32 {
-    count_drop(DropReason::HostToTask);
+    report_drop(Skb(ctx.skb.skb), DropReason::HostToTask);
     finish(Skb(ctx.skb.skb), Verdict::DROP)
 }
 
@@ -222,11 +222,18 @@ pub fn fabric(ctx: TcContext) -> i32 {
     run!(ctx, fabric::cross, unguarded)
 }
 
+/// Counts a packet that is dropped without a reply, and emits its flow record.
+#[inline(always)]
+fn report_drop(skb: Skb, reason: DropReason) {
+    count_drop(reason);
+    records::record_frame(skb, reason);
+}
+
 /// Drops a packet that has a VLAN tag. If the packet were forwarded, it would leave the uplink with its tag, so the
 /// sender could reach a VLAN of its choice.
 #[inline(always)]
 fn drop_tagged(skb: Skb) -> i32 {
-    count_drop(DropReason::EtherType);
+    report_drop(skb, DropReason::EtherType);
     finish(skb, Verdict::DROP)
 }
 

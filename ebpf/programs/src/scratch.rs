@@ -91,3 +91,13 @@ pub unsafe fn key(packet: &Packet) -> Result<&'static FlowKey, DropReason> {
     *key = packet.key();
     Ok(key)
 }
+
+/// Returns the VNI of the last parsed packet if that packet has these addresses, and otherwise 0. The comparison is
+/// needed because a program can drop a packet before it has parsed it.
+#[inline(always)]
+pub fn network_of(src: Be32, dst: Be32) -> u32 {
+    let Ok(scratch) = get() else { return 0 };
+    let header = scratch.header.get();
+    // SAFETY: the pointer is valid, and the reads create no reference.
+    unsafe { if (*header).src == src && (*header).dst == dst { (*header).vni } else { 0 } }
+}

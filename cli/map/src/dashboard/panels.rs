@@ -15,7 +15,7 @@ use super::widgets::{
     self, Query, age, badge, bytes, edge_query, empty, meter, optional, replicas, table, text, tile,
     update_state, value,
 };
-use crate::summary::{Health, Summary, duration, outcomes, percent, request_cells};
+use crate::summary::{self, Health, Summary, duration, outcomes, percent, request_cells};
 use crate::{Daemon, filters};
 
 /// Maximum number of tasks, backends or log lines in a panel. The flow table shows a third as many rows.
@@ -255,6 +255,7 @@ pub async fn edge(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
         dl.tiles {
             @for (caption, text) in [("Rate", rate), ("Success", success), ("p50", p50), ("p99", p99)] { (tile(caption, &value(&text))) }
         }
+        div { @if summary::has_only_status_codes(edge) { p.empty { (summary::STATUS_CODES_NOTE) } } }
         dl.tiles.facts {
             (tile("Responses", &optional(traffic.requests.as_ref().map(outcomes))))
             (tile("Open connections", &text(traffic.open)))

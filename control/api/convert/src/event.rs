@@ -41,6 +41,9 @@ const KINDS: [&str; 8] = ["service", "node", "network", "task", "container", "im
 /// The action of the `audit` event that reports evicted records.
 const LOST: &str = "lost";
 
+/// The action of the `service` event that reports a task that has crashed or could not start.
+const TASK_FAILED: &str = "task_failed";
+
 /// An event together with the data that filters are matched against.
 #[derive(Debug, Clone)]
 pub struct FilterableEvent {
@@ -213,21 +216,39 @@ pub fn from_change(change: &Change, store: &Store, at: Timestamp) -> Option<Filt
     }
 }
 
-/// Returns a service event if `change` shows that a task has failed a health check, has recovered, or had to be killed.
-/// Unlike task events, it is visible without a filter.
+/// Returns a service event if `change` shows that a task has crashed, has been restarted by its node, has failed a
+/// health check, has recovered, or had to be killed. Unlike task events, it is visible without a filter.
 pub fn from_task_incident(change: &Change, store: &Store) -> Option<FilterableEvent> {
     let Change::Task(Delta { old: Some(old), new: Some(new) }) = change else { return None };
     let has_stopped = (old.status.state, new.status.state) == (TaskState::Running, TaskState::Shutdown);
     let action = match (old.is_failing(), new.is_failing()) {
+        _ if has_failed(new) && !has_failed(old) => TASK_FAILED,
+        _ if new.status.restarts() > old.status.restarts() => "task_restarted",
         (false, true) => "task_failing",
         (true, false) if new.accepts_connections() => "task_recovered",
         _ if has_stopped && !new.status.err.is_empty() => "task_killed",
         _ => return None,
     };
-    let mut entry = service(store.service(new.service)?);
-    entry.set_attribute("task", new.name());
-    add_error(&mut entry, new);
-    Some(entry.at(action, new.meta.updated_at))
+    incident(action, new, store)
+}
+
+fn has_failed(task: &Task) -> bool {
+    matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
+}
+
+/// Returns the event of a task's service that reports `action`, or `None` if the service has been removed.
+fn incident(action: &str, task: &Task, store: &Store) -> Option<FilterableEvent> {
+    let mut entry = service(store.service(task.service)?);
+    entry.set_attribute("task", task.name());
+    add_node(&mut entry, task, store);
+    add_error(&mut entry, task);
+    if let Some(code) = task.status.container.as_ref().and_then(|container| container.exit_code) {
+        entry.set_attribute("exitCode", code.to_string());
+    }
+    if task.status.restarts() != 0 {
+        entry.set_attribute("restarts", task.status.restarts().to_string());
+    }
+    Some(entry.at(action, task.meta.updated_at))
 }
 
 /// Returns whether the change only saves the progress of a canary analysis, which happens every few seconds.
@@ -260,7 +281,7 @@ fn from_delta<T>(
 }
 
 /// Reconstructs the events since `since` from the objects in `store`, sorted by time. Only the creation and the latest
-/// update of each existing object can be recovered.
+/// update of each existing object can be recovered, and the failures of the tasks in the task history.
 pub fn replay_since(store: &Store, since: Timestamp) -> Vec<FilterableEvent> {
     let objects = (store.nodes().map(|found| (found.meta, node(found))))
         .chain(store.networks().map(|found| (found.meta, network(found))))
@@ -268,7 +289,8 @@ pub fn replay_since(store: &Store, since: Timestamp) -> Vec<FilterableEvent> {
         .chain(store.configs().iter().map(|found| (found.meta, content(found))))
         .chain(store.services().map(|found| (found.meta, service(found))))
         .chain(store.tasks().map(|found| (found.meta, task(found, store))));
-    let mut past = Vec::new();
+    let failed = store.tasks().filter(|task| has_failed(task) && task.meta.updated_at >= since);
+    let mut past: Vec<_> = failed.filter_map(|task| incident(TASK_FAILED, task, store)).collect();
     for (meta, entry) in objects {
         if meta.version != meta.created_version && meta.updated_at >= since {
             past.push(entry.clone().at("update", meta.updated_at));
@@ -368,13 +390,17 @@ fn task(task: &Task, store: &Store) -> FilterableEvent {
     entry.owner = service_owner(&service.1, &task.spec);
     entry.set_attribute("service", service.1.clone());
     entry.subjects.push(("service", service.0, service.1));
+    add_node(&mut entry, task, store);
+    entry.set_attribute("state", task.status.state.as_str());
+    entry
+}
+
+fn add_node(entry: &mut FilterableEvent, task: &Task, store: &Store) {
     if let Some(id) = task.node {
         let name = store.hostname(id);
         entry.set_attribute("node", name.clone());
         entry.subjects.push(("node", id.to_string(), name));
     }
-    entry.set_attribute("state", task.status.state.as_str());
-    entry
 }
 
 fn add_task_changes(entry: &mut FilterableEvent, old: &Task, new: &Task) {
@@ -395,12 +421,35 @@ fn add_error(entry: &mut FilterableEvent, task: &Task) {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use mesh_core::testing::{VirtualCluster, service_spec};
+
     use super::*;
 
     fn new_event(kind: &'static str, action: &str) -> FilterableEvent {
         let labels = Labels::from([("tier".to_owned(), "back".to_owned())]);
         FilterableEvent::new(kind, format!("{kind}-id"), "web".to_owned(), &labels)
             .at(action, Timestamp(5_000_000_001))
+    }
+
+    #[test]
+    fn crash_is_reported_once_and_can_be_replayed() {
+        let mut cluster = VirtualCluster::new(1, 1);
+        cluster.create_service(service_spec("web", 1)).unwrap();
+        cluster.run_for(std::time::Duration::from_secs(5));
+        let running = Arc::clone(cluster.store.tasks().next().unwrap());
+        let mut failed = Task::clone(&running);
+        failed.status.state = TaskState::Failed;
+        let (failed, mut store) = (Arc::new(failed), cluster.store.clone());
+        let change =
+            |old: &Arc<Task>| Change::Task(Delta { old: Some(Arc::clone(old)), new: Some(failed.clone()) });
+        let crash = from_task_incident(&change(&running), &store).unwrap();
+        let wanted = r#"{"event":["task_failed"],"service":["web"],"node":["n1"]}"#;
+        assert!(crash.matches(&Filters::parse(wanted).unwrap()), "{crash:?}");
+        assert!(from_task_incident(&change(&failed), &store).is_none());
+        store.replay(store.index() + 1, &[change(&running)]);
+        assert!(replay_since(&store, Timestamp::ZERO).iter().any(|past| past.event == crash.event));
     }
 
     #[test]

@@ -35,7 +35,7 @@ use crate::cluster::nodes::{decode, expect_message};
 use crate::cluster::wire::{self, Messages};
 use crate::docker::containers::exec_sessions::DebugSession;
 use crate::docker::containers::{
-    self, archive, debug, exec_runner, find, find_running, is_running, port_forward, show,
+    self, archive, debug, exec_runner, find, find_running, is_running, port_forward, retained_logs, show,
 };
 use crate::docker::{DockerApi, images, volumes};
 use crate::error::{ApiError, conflict};
@@ -179,6 +179,11 @@ impl Node for NodeService {
         let records = runtime.logs(&task, open("the log query", query.as_ref())?).await.map_err(failed)?;
         let messages = records.map_ok(|record| stream::iter(wire::encode_log(record)).map(Ok::<_, Status>));
         Ok(mark_terminal(until_closed(self, messages.err_into::<Status>().try_flatten()), is_terminal))
+    }
+
+    async fn list_logs(&self, request: Request<Document>) -> Reply<Document> {
+        let query: retained_logs::Query = decode(request.get_ref())?;
+        document(&query.select(self.docker.backend.runtime()?.list_logs().await.map_err(failed)?))
     }
 
     async fn stats(&self, request: Request<ContainerRequest>) -> Reply<Self::StatsStream> {

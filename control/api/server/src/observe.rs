@@ -65,7 +65,7 @@ pub trait ObserveBackend: Send + Sync + 'static {
     /// Returns the seconds for which this node still holds new connections to a service, or 0.
     async fn hold_seconds(&self, query: HoldQuery) -> Result<u64, ApiError>;
 
-    /// Returns the flows that this node's dataplane currently tracks and that match `query`.
+    /// Returns the tracked flows or the past flow events of this node that match `query`.
     async fn flows(&self, query: FlowQuery) -> Result<Vec<Flow>, ApiError>;
 
     /// Returns a stream of this node's future flow events that match `query`.

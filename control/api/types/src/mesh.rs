@@ -81,7 +81,7 @@ pub struct Backend {
     pub node: String,
 }
 
-/// A flow in a node's dataplane: either a conntrack entry (`state` is set) or a live event (`event` is set).
+/// A flow in a node's dataplane: either a conntrack entry (`state` is set) or an event (`event` is set).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Flow {
@@ -118,10 +118,17 @@ pub struct Flow {
     /// Duration of the TCP handshake, from the client's SYN to its ACK, in nanoseconds.
     #[serde(skip_serializing_if = "blank")]
     pub handshake: u64,
+    /// Smoothed round-trip time in nanoseconds, as measured by the TCP socket of the task on the reporting node. Set
+    /// only if `rtt` was requested.
+    #[serde(rename = "RTT", skip_serializing_if = "blank")]
+    pub rtt: u64,
+    /// Number of segments that the same socket has retransmitted. Set only if `rtt` was requested.
+    #[serde(skip_serializing_if = "blank")]
+    pub retransmissions: Option<u32>,
     /// The kind of destination: `vip` (a service VIP), `direct` (a task address), `published` (a published port) or
     /// `egress` (an external address).
     pub kind: String,
-    /// `tcp` or `udp`.
+    /// `tcp` or `udp`. A dropped or audited packet can also have `icmp` or `other`, and its ports are then 0.
     pub protocol: String,
     /// VXLAN network identifier of the client's network, or 0 for the ingress network, which carries flows to published
     /// ports.

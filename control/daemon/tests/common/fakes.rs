@@ -17,7 +17,7 @@ use mesh_runtime::error::RuntimeError;
 use mesh_runtime::exec::{ExecCommand, ExecSession};
 use mesh_runtime::health::{HealthCheck, Probe, ProbeOutcome};
 use mesh_runtime::images::transfer::Receiver;
-use mesh_runtime::logs::{LogQuery, LogStream};
+use mesh_runtime::logs::{LogQuery, LogStream, TaskLog};
 use mesh_runtime::sockets::Connections;
 use mesh_runtime::task::{ExistingTask, Image, PreparedTask, RunState, RunTimes, RuntimeEvent, TaskLaunch};
 use mesh_runtime::usage::{ProcessTable, Usage};
@@ -58,6 +58,8 @@ pub struct FakeRuntime {
     fault: Arc<Mutex<Option<Fault>>>,
     /// The results of the next calls to `logs`. Later calls return an empty log.
     pub logs: Arc<Mutex<VecDeque<LogStream>>>,
+    /// The result of `list_logs`.
+    pub retained: Arc<Mutex<Vec<TaskLog>>>,
 }
 
 /// A node-level fault that tests can inject into the fake runtime.
@@ -269,6 +271,10 @@ impl Runtime for FakeRuntime {
 
     async fn logs(&self, _: &TaskId, _: LogQuery) -> Result<LogStream, RuntimeError> {
         Ok(self.logs.lock().unwrap().pop_front().unwrap_or_else(|| futures_util::stream::empty().boxed()))
+    }
+
+    async fn list_logs(&self) -> Result<Vec<TaskLog>, RuntimeError> {
+        Ok(self.retained.lock().unwrap().clone())
     }
 
     async fn signal(&self, task: &TaskId, _: i32) -> Result<(), RuntimeError> {

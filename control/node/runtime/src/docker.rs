@@ -58,7 +58,7 @@ use crate::files::{create_private_dir, remove_dir_all};
 use crate::health::{Probe, ProbeOutcome, http};
 use crate::images::transfer::Receiver;
 use crate::limiter::Limiter;
-use crate::logs::{LogQuery, LogStream};
+use crate::logs::{LogQuery, LogStream, TaskLog};
 use crate::native::cgroup::TaskCgroup;
 use crate::native::health_checks::{collect, outcome_of, supervised_command};
 use crate::native::image::ImageStore;
@@ -332,6 +332,10 @@ impl Runtime for DockerRuntime {
             return Err(RuntimeError::NoSuchTask { task: *task });
         }
         Ok(crate::logs::read(dir, query, std::future::ready(())))
+    }
+
+    async fn list_logs(&self) -> Result<Vec<TaskLog>, RuntimeError> {
+        self.inner.logs.list().await
     }
 
     async fn signal(&self, task: &TaskId, signal: i32) -> Result<(), RuntimeError> {

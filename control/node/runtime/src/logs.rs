@@ -9,6 +9,7 @@ use std::io;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
+use mesh_core::id::{ServiceId, TaskId};
 use mesh_core::time::Timestamp;
 use minicbor::{Decode, Encode};
 
@@ -34,6 +35,17 @@ pub struct LogRecord {
     pub stream: OutputStream,
     /// The text, including its newline. Without a newline, the line continues in the next record of the same stream.
     pub text: Bytes,
+}
+
+/// A log that a node has for a task of a service. The task need not exist any more.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TaskLog {
+    pub task: TaskId,
+    pub service: ServiceId,
+    /// The slot in the task's name, which is a number or the ID of a node.
+    pub slot: String,
+    /// The time at which the log's files last changed.
+    pub changed: Timestamp,
 }
 
 /// A filter for the records of a log.

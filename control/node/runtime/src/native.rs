@@ -62,7 +62,7 @@ use crate::exec::{Attachment, ExecCommand, ExecSession};
 use crate::health::{Probe, ProbeOutcome};
 use crate::images::transfer::Receiver;
 use crate::limiter::Limiter;
-use crate::logs::{self, LogQuery, LogStream};
+use crate::logs::{self, LogQuery, LogStream, TaskLog};
 use crate::mutex::locked;
 use crate::runtime::Runtime;
 use crate::sockets::Connections;
@@ -289,6 +289,10 @@ impl Runtime for NativeRuntime {
             }
         };
         Ok(logs::read(dir, query, ended))
+    }
+
+    async fn list_logs(&self) -> Result<Vec<TaskLog>, RuntimeError> {
+        self.inner.provisioner.logs.list().await
     }
 
     async fn signal(&self, task: &TaskId, signal: i32) -> Result<(), RuntimeError> {

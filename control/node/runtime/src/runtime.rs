@@ -13,7 +13,7 @@ use crate::error::RuntimeError;
 use crate::exec::{Attachment, ExecCommand, ExecSession};
 use crate::health::{Probe, ProbeOutcome};
 use crate::images::transfer::Receiver;
-use crate::logs::{LogQuery, LogStream};
+use crate::logs::{LogQuery, LogStream, TaskLog};
 use crate::sockets::Connections;
 use crate::task::{ExistingTask, PreparedTask, RuntimeEvent, TaskLaunch};
 use crate::usage::{ProcessTable, Usage};
@@ -119,6 +119,10 @@ pub trait Runtime: Send + Sync + 'static {
     /// Streams a task's log. The log remains available after the task exits or is removed, until it is pruned. The
     /// Docker runtime keeps only the end of a removed task's log.
     async fn logs(&self, task: &TaskId, query: LogQuery) -> Result<LogStream, RuntimeError>;
+
+    /// Lists the logs in the node's log directory. They include the logs of all removed tasks of services that
+    /// [`Runtime::logs`] can still read.
+    async fn list_logs(&self) -> Result<Vec<TaskLog>, RuntimeError>;
 
     /// Sends a signal to the main process of a running task.
     async fn signal(&self, task: &TaskId, signal: i32) -> Result<(), RuntimeError>;

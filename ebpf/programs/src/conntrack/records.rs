@@ -1,19 +1,24 @@
 //! Reporting of flow events to the daemon through the `FLOW_RECORDS` ring buffer.
 
-use aya_ebpf::bindings::{BPF_RB_AVAIL_DATA, BPF_RB_FORCE_WAKEUP, BPF_RB_NO_WAKEUP};
-use mesh_abi::Be32;
+use aya_ebpf::bindings::{__sk_buff, BPF_RB_AVAIL_DATA, BPF_RB_FORCE_WAKEUP, BPF_RB_NO_WAKEUP};
 use mesh_abi::addressing::INGRESS_VNI;
-use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind};
+use mesh_abi::conntrack::{Direction, Flow, FlowKey, ICMP, Kind, SECOND, TCP, Tuple, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::net::{EndpointKey, PublishedKey};
-use mesh_abi::record::{Event, FlowRecord};
+use mesh_abi::record::{
+    DROP_RECORD_BURST, DROP_RECORDS_PER_SECOND, DROP_SENDERS_LEN, Event, FLOW_BACKLOG_MAX, FlowRecord,
+    RATE_LIMITED, RING_FULL,
+};
+use mesh_abi::{Be16, Be32};
 
 use crate::conntrack::meter;
-use crate::maps::{CONFIG, FLOW_RECORDS, PUBLISHED_PORTS, VIPS};
+use crate::maps::{CONFIG, DROP_RECORD_RATES, FLOW_RECORDS, PUBLISHED_PORTS, TASK_INTERFACES, VIPS};
+use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::count;
-use crate::packet::{Header, PacketKind};
+use crate::packet::{ETH_ARP, ETH_IPV4, ETH_LEN, FRAGMENT_OFFSET, Header, PacketKind};
+use crate::scratch;
 use crate::shared::{Lookup, Shared};
 
 /// Threshold for waking the daemon, in bytes. The daemon is woken when the unread flow records in the ring buffer
@@ -23,10 +28,14 @@ use crate::shared::{Lookup, Shared};
 /// of a connection's packets.
 const WAKEUP_THRESHOLD: u64 = 1 << 16;
 
+/// Backlog in bytes from which records have the flag [`RING_FULL`]. The margin covers concurrent writers.
+const NEARLY_FULL: u64 = FLOW_BACKLOG_MAX - 4096;
+
 /// Emits a record of `event` for the flow. If the ring buffer is full, the record is lost and `RecordLost` is counted.
 #[inline(never)]
 pub fn record(skb: Skb, event: Event, key: &FlowKey, flow: &Shared<Flow>, now: u64) {
-    let Some(mut entry) = FLOW_RECORDS.reserve::<FlowRecord>(0) else {
+    let has_space = event == Event::Refused || backlog() < FLOW_BACKLOG_MAX;
+    let Some(mut entry) = has_space.then(|| FLOW_RECORDS.reserve::<FlowRecord>(0)).flatten() else {
         count(skb, Path::RecordLost);
         return;
     };
@@ -52,58 +61,128 @@ pub fn record(skb: Skb, event: Event, key: &FlowKey, flow: &Shared<Flow>, now: u
     {
         (record.handshake, record.bytes, record.is_metered) = (meter.handshake, meter.bytes, 1);
     }
-    let unread = FLOW_RECORDS.query(u64::from(BPF_RB_AVAIL_DATA));
+    let unread = backlog();
+    record.flags = if unread > NEARLY_FULL { RING_FULL } else { 0 };
     entry.submit(u64::from(if unread > WAKEUP_THRESHOLD { BPF_RB_FORCE_WAKEUP } else { BPF_RB_NO_WAKEUP }));
 }
 
-/// Emits a flow record for a packet that is rejected or audited. Skips the record if the ring buffer has a backlog of
-/// unread records, so that a flood of such packets cannot displace other records or wake the daemon.
+/// Returns the number of unread bytes in the ring buffer.
+#[inline(always)]
+fn backlog() -> u64 {
+    FLOW_RECORDS.query(u64::from(BPF_RB_AVAIL_DATA))
+}
+
+/// Takes a token from the rate limiter of `sender` for `reason`. Returns the flags for the record, or `None` if the
+/// record must be omitted.
+#[inline(always)]
+fn admit(reason: u32, sender: u32) -> Option<u32> {
+    const INTERVAL: u64 = SECOND / DROP_RECORDS_PER_SECOND;
+    const TOLERANCE: u64 = (DROP_RECORD_BURST - 1) * INTERVAL;
+    // This is Fibonacci hashing, which gives consecutive addresses different buckets.
+    let hash = sender.wrapping_mul(0x9e37_79b9) >> (u32::BITS - DROP_SENDERS_LEN.ilog2());
+    let (full_at, now) = (DROP_RECORD_RATES.get(reason * DROP_SENDERS_LEN + hash)?, now());
+    let debt = full_at.get().saturating_sub(now);
+    if debt > TOLERANCE {
+        return None;
+    }
+    full_at.set(now + debt + INTERVAL);
+    let limited = if debt + INTERVAL > TOLERANCE { RATE_LIMITED } else { 0 };
+    Some(if backlog() > NEARLY_FULL { limited | RING_FULL } else { limited })
+}
+
+/// Emits a flow record for a parsed packet that is rejected or audited, unless its sender exceeds the rate limit. The
+/// record does not wake the daemon.
 #[inline(never)]
 pub fn record_packet(packet: &Header, event: Event, reason: DropReason) {
-    if packet.kind != PacketKind::Transport
-        || FLOW_RECORDS.query(u64::from(BPF_RB_AVAIL_DATA)) > WAKEUP_THRESHOLD / 8
-    {
-        return;
-    }
-    let (kind, service) = intended_target(packet, reason);
+    let Some(flags) = admit(reason as u32, packet.src.get()) else { return };
     let Some(mut entry) = FLOW_RECORDS.reserve::<FlowRecord>(0) else { return };
-    let record = entry.write(FlowRecord {
-        at: now(),
-        original: packet.tuple,
-        translated: packet.tuple,
-        vni: packet.vni,
-        backend: 0,
-        service,
-        node: Be32::ZERO,
-        protocol: packet.protocol,
-        event: event as u8,
-        kind: kind as u8,
-        reason: reason as u8,
-        handshake: 0,
-        bytes: [0, 0],
-        is_metered: 0,
-        opener: 0,
-        reserved: 0,
-    });
+    let record = entry.write(FlowRecord { flags, event: event as u8, ..FlowRecord::default() });
+    (record.vni, record.reason, record.protocol) = (packet.vni, reason as u8, packet.protocol);
+    if packet.kind == PacketKind::Transport {
+        record.original = packet.tuple;
+    } else {
+        (record.original.src, record.original.dst) = (packet.src, packet.dst);
+    }
+    if packet.kind == PacketKind::IcmpError {
+        record.protocol = ICMP;
+    }
+    complete(record);
     if packet.is_denied_reply != 0 {
-        record.original = packet.tuple.reversed();
+        record.original = record.translated.reversed();
         record.translated = record.original;
     }
     entry.submit(u64::from(BPF_RB_NO_WAKEUP));
 }
 
-/// Classifies a rejected packet by its destination, and returns the flow kind and the service number. The service
-/// number is 0 unless the destination is a VIP or a published port.
+/// Emits a flow record for a frame that is dropped without a reply, unless its sender exceeds the rate limit. The frame
+/// can be malformed, and need not have been parsed.
 #[inline(always)]
-fn intended_target(packet: &Header, reason: DropReason) -> (Kind, u32) {
-    if packet.vni == INGRESS_VNI {
+pub fn record_frame(skb: Skb, reason: DropReason) {
+    record_dropped_frame(skb.0, reason as u32);
+}
+
+/// Implements [`record_frame`] as a BPF global function. Returns 0 if a record was written.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn record_dropped_frame(skb: *mut __sk_buff, reason: u32) -> i32 {
+    let skb = Skb(skb);
+    let ether_type = skb.load(12).map_or(0, u16::from_be_bytes);
+    let address = |offset| skb.load(offset).map_or(Be32::ZERO, |it| Be32::from_raw(u32::from_ne_bytes(it)));
+    let interface = TASK_INTERFACES.lookup(skb.ifindex());
+    // A task can forge its source address, so its interface identifies it.
+    let sender = interface.map_or_else(|| address(ETH_LEN + 12), |interface| interface.address);
+    let Some(flags) = admit(reason, sender.get()) else { return 1 };
+    let Some(mut entry) = FLOW_RECORDS.reserve::<FlowRecord>(0) else { return 1 };
+    let record = entry.write(FlowRecord { flags, event: Event::Dropped as u8, ..FlowRecord::default() });
+    record.reason = reason as u8;
+    if ether_type == ETH_IPV4 {
+        (record.original.src, record.original.dst) = (address(ETH_LEN + 12), address(ETH_LEN + 16));
+        read_ports(skb, record);
+    } else if ether_type == ETH_ARP {
+        (record.original.src, record.original.dst) = (address(ETH_LEN + 14), address(ETH_LEN + 24));
+    }
+    match interface {
+        Some(interface) => (record.vni, record.opener) = (interface.vni, interface.endpoint),
+        None => record.vni = scratch::network_of(record.original.src, record.original.dst),
+    }
+    complete(record);
+    entry.submit(u64::from(BPF_RB_NO_WAKEUP));
+    0
+}
+
+/// Copies the protocol of an IPv4 packet to `record`, and the ports if the packet has any.
+#[inline(always)]
+fn read_ports(skb: Skb, record: &mut FlowRecord) {
+    let (Some([version]), Some([f0, f1, _, protocol])) = (skb.load(ETH_LEN), skb.load(ETH_LEN + 6)) else {
+        return;
+    };
+    record.protocol = protocol;
+    if matches!(protocol, TCP | UDP)
+        && u16::from_be_bytes([f0, f1]) & FRAGMENT_OFFSET == 0
+        && let Some([s0, s1, d0, d1]) = skb.load(ETH_LEN + u32::from(version & 15) * 4)
+    {
+        record.original.sport = Be16::from_raw(u16::from_ne_bytes([s0, s1]));
+        record.original.dport = Be16::from_raw(u16::from_ne_bytes([d0, d1]));
+    }
+}
+
+/// Fills in the time of a packet's record, and classifies the packet by its destination. The service number stays 0
+/// unless the destination is a VIP or a published port.
+#[inline(always)]
+fn complete(record: &mut FlowRecord) {
+    (record.at, record.translated) = (now(), record.original);
+    let Tuple { dst, dport, .. } = record.original;
+    let has_no_route =
+        record.reason == DropReason::NoRoute as u8 || record.reason == DropReason::PolicyEgress as u8;
+    (record.kind, record.service) = if record.vni == INGRESS_VNI {
         let address = CONFIG.get(0).map_or(Be32::ZERO, |config| config.data_path_addr);
-        let key = PublishedKey { address, port: packet.tuple.dport, protocol: packet.protocol, reserved: 0 };
-        return (Kind::Published, PUBLISHED_PORTS.lookup(key).map_or(0, |port| port.service));
-    }
-    match VIPS.lookup(EndpointKey { vni: packet.vni, address: packet.dst }) {
-        Some(vip) => (Kind::Vip, vip.service),
-        None if matches!(reason, DropReason::NoRoute | DropReason::PolicyEgress) => (Kind::Egress, 0),
-        None => (Kind::Direct, 0),
-    }
+        let key = PublishedKey { address, port: dport, protocol: record.protocol, reserved: 0 };
+        (Kind::Published as u8, PUBLISHED_PORTS.lookup(key).map_or(0, |port| port.service))
+    } else {
+        match VIPS.lookup(EndpointKey { vni: record.vni, address: dst }) {
+            Some(vip) => (Kind::Vip as u8, vip.service),
+            None if has_no_route => (Kind::Egress as u8, 0),
+            None => (Kind::Direct as u8, 0),
+        }
+    };
 }

@@ -47,6 +47,7 @@ macro_rules! flow_conversions {
 flow_conversions! {
     time event state idle reason sent received handshake kind protocol vni client frontend backend endpoint task
     service ingress_node warning label caller caller_task method path status grpc_status duration retries
+    rtt retransmissions
 }
 
 /// The messages of a streaming gRPC response.

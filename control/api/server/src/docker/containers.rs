@@ -12,6 +12,7 @@ pub mod exec_sessions;
 mod filter;
 pub mod logs;
 pub mod port_forward;
+pub(crate) mod retained_logs;
 pub mod service_logs;
 pub mod show;
 pub mod stats;

@@ -10,8 +10,8 @@ use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
 use mesh_dataplane::desired::{PROXY_ENDPOINT, Protocol};
 use mesh_dataplane::{
-    BackendView, FlowCounters, FlowEvent, FlowKind, FlowPath, FlowRecord, FlowState, LiveFlow, VipView,
-    monotonic_now,
+    BackendView, FlowCounters, FlowEvent, FlowKind, FlowPath, FlowProtocol, FlowRecord, FlowState, LiveFlow,
+    VipView, monotonic_now,
 };
 use mesh_rpc::clock::now;
 
@@ -52,6 +52,8 @@ pub(crate) fn live_flow(seen: LiveFlow) -> Flow {
         time: time_text(now() - Duration::from_nanos(seen.age)),
         state: state_name(seen.state).to_owned(),
         idle: seen.idle,
+        rtt: seen.socket.map_or(0, |socket| socket.rtt),
+        retransmissions: seen.socket.map(|socket| socket.retransmissions),
         ..flow(seen.path, seen.figures)
     }
 }
@@ -77,7 +79,7 @@ fn flow(path: FlowPath, figures: Option<FlowCounters>) -> Flow {
         received: figures.map(|it| it.received),
         handshake: figures.map_or(0, |it| it.handshake),
         kind: kind_name(path.kind).to_owned(),
-        protocol: protocol_name(path.protocol).to_owned(),
+        protocol: flow_protocol_name(path.protocol).to_owned(),
         vni: path.network.unwrap_or(0),
         client: path.client.to_string(),
         frontend: path.frontend.to_string(),
@@ -121,6 +123,15 @@ pub(crate) fn kind_name(kind: FlowKind) -> &'static str {
     }
 }
 
+pub(crate) fn flow_protocol_name(protocol: FlowProtocol) -> &'static str {
+    match protocol {
+        FlowProtocol::Tcp => "tcp",
+        FlowProtocol::Udp => "udp",
+        FlowProtocol::Icmp => "icmp",
+        FlowProtocol::Other => "other",
+    }
+}
+
 pub(crate) fn protocol_name(protocol: Protocol) -> &'static str {
     match protocol {
         Protocol::Tcp => "tcp",
@@ -129,7 +140,7 @@ pub(crate) fn protocol_name(protocol: Protocol) -> &'static str {
 }
 
 /// Converts a `CLOCK_MONOTONIC` time in nanoseconds to wall-clock time.
-fn wall_clock(at: u64) -> Timestamp {
+pub(crate) fn wall_clock(at: u64) -> Timestamp {
     now() - Duration::from_nanos(monotonic_now().saturating_sub(at))
 }
 

@@ -9,12 +9,12 @@ use axum::http::Request;
 use futures_util::{StreamExt, stream};
 use mesh_agent::samples;
 use mesh_api::engine::frames::{Decoder, FrameKind, encode};
-use mesh_core::id::NodeId;
+use mesh_core::id::{NodeId, ServiceId, TaskId};
 use mesh_core::object::{Task, TaskState};
 use mesh_core::time::Timestamp;
 use mesh_manager::node_clients::{NodeClients, RESPONSE_TIMEOUT};
 use mesh_rpc::proto::DiagnosticsRequest;
-use mesh_runtime::logs::{LogRecord, LogStream, OutputStream};
+use mesh_runtime::logs::{LogRecord, LogStream, OutputStream, TaskLog};
 use tower::ServiceExt;
 
 use super::fake_daemon::{Client, Membership, Parts};
@@ -49,7 +49,10 @@ fn log(line: &str, end: End) -> LogStream {
 /// `streams` lists the worker's responses to successive log requests. Each entry holds one log line and the way the
 /// stream ends after that line. The last entry is repeated for further requests.
 async fn manager(streams: &'static [(&'static str, End)]) -> (Client, Task) {
-    let runtime = FakeRuntime::default();
+    manager_with(FakeRuntime::default(), streams).await
+}
+
+async fn manager_with(runtime: FakeRuntime, streams: &'static [(&'static str, End)]) -> (Client, Task) {
     let streams = streams.iter().chain(std::iter::repeat_n(streams.last().unwrap(), 8));
     runtime.logs.lock().unwrap().extend(streams.map(|(line, end)| log(line, *end)));
     let worker = Client::with_parts(Membership::Worker, Parts { runtime, ..Parts::default() });
@@ -161,4 +164,33 @@ async fn errors_from_other_nodes_keep_their_status_and_message() {
     assert_eq!(response.status(), 404);
     let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
     assert_eq!(body, format!(r#"{{"message":"No such container: {}","code":"NoSuchContainer"}}"#, task.id));
+}
+
+#[tokio::test(start_paused = true)]
+async fn retained_logs_of_service_are_read_on_request() {
+    let runtime = FakeRuntime::default();
+    let retained = Arc::clone(&runtime.retained);
+    let (client, task) = manager_with(runtime, &[("a", End::Whole)]).await;
+    let log = |id, service, seconds: u64| TaskLog {
+        task: id,
+        service,
+        slot: "4".to_owned(),
+        changed: Timestamp(seconds * 1_000_000_000),
+    };
+    let [removed, old, other] = [901, 902, 903].map(TaskId::from_bits);
+    *retained.lock().unwrap() = vec![
+        log(task.id, task.service, 9),
+        log(removed, task.service, 9),
+        log(old, task.service, 1),
+        log(other, ServiceId::from_bits(904), 9),
+    ];
+    let path = "/services/web/logs?stdout=1&details=1&since=5";
+    assert_eq!(read(&client, path).await.0.len(), 1, "Docker's CLI cannot show a removed task");
+    let (lines, failure) = read(&client, &format!("{path}&retained=1")).await;
+    assert_eq!((lines.len(), failure), (2, None));
+    assert!(lines[1].ends_with(&format!("task.id={removed},mesh.task.slot=4 a")), "{lines:?}");
+
+    retained.lock().unwrap()[1].slot = "\u{1b}[2J".to_owned();
+    let (lines, failure) = read(&client, &format!("{path}&retained=1")).await;
+    assert!(lines.len() == 1 && failure.unwrap().contains("node n1: the node sent an invalid response"));
 }

@@ -11,9 +11,12 @@ use std::path::{Path, PathBuf};
 
 use mesh_core::id::TaskId;
 use mesh_core::spec::LogDriver;
+use mesh_core::time::Timestamp;
 
+use crate::blocking::blocking;
 use crate::error::RuntimeError;
 use crate::files::{create_private_dir, remove_dir_all};
+use crate::logs::TaskLog;
 use crate::task::TaskLaunch;
 
 /// Default maximum size in bytes of each of a task's two log files.
@@ -25,7 +28,7 @@ const RETAINED_BYTES_MAX: u64 = 256 << 20;
 /// Maximum number of logs that are kept after their tasks were removed.
 const RETAINED_LOGS_MAX: usize = 200;
 
-/// Name of the file in a log directory that holds the name of the task's service.
+/// Name of the file in a log directory whose lines are the service's name, the service's ID and the task's name.
 const OWNER_FILE: &str = "service";
 
 /// Largest log file size, in bytes, that a task can request through its log driver options.
@@ -107,12 +110,26 @@ impl LogStore {
 
     /// Records the service of a task's log, if the log exists.
     pub fn set_owner(&self, launch: &TaskLaunch) {
-        if launch.standalone.is_none()
-            && let Some(service) = launch.container_labels().get("com.docker.swarm.service.name")
-        {
+        if launch.standalone.is_none() {
+            let labels = launch.container_labels();
+            let label = |key| labels.get(&format!("com.docker.swarm.{key}")).map_or("", String::as_str);
+            let lines = ["service.name", "service.id", "task.name"].map(label).join("\n");
             // Ignore errors. A log without the file counts towards the share of the standalone containers.
-            let _ = fs::write(self.of(launch.id).join(OWNER_FILE), service);
+            let _ = fs::write(self.of(launch.id).join(OWNER_FILE), lines);
         }
+    }
+
+    /// Lists the logs of the tasks of services.
+    pub async fn list(&self) -> Result<Vec<TaskLog>, RuntimeError> {
+        let directory = self.0.clone();
+        blocking(move || {
+            let entries = fs::read_dir(&directory).map_err(RuntimeError::io("list", &directory))?;
+            Ok(entries
+                .flatten()
+                .filter_map(|entry| RetainedLog::inspect(&entry.path()).ok()?.describe())
+                .collect())
+        })
+        .await
     }
 
     /// Deletes logs of tasks that no longer exist, until the remaining logs of such tasks are within
@@ -144,7 +161,7 @@ fn next_to_delete(logs: &[RetainedLog]) -> Option<usize> {
     let share = if is_too_large { RETAINED_BYTES_MAX } else { RETAINED_LOGS_MAX as u64 } / 4;
     let mut services = HashMap::<&str, (u64, Vec<usize>)>::new();
     for (index, log) in logs.iter().enumerate() {
-        let (held, indices) = services.entry(&log.service).or_default();
+        let (held, indices) = services.entry(log.owner.lines().next().unwrap_or_default()).or_default();
         *held += if is_too_large { log.bytes } else { 1 };
         indices.push(index);
     }
@@ -154,8 +171,8 @@ fn next_to_delete(logs: &[RetainedLog]) -> Option<usize> {
 
 struct RetainedLog {
     path: PathBuf,
-    /// Name of the task's service. It is empty for a standalone container.
-    service: String,
+    /// The contents of [`OWNER_FILE`], which are empty for a standalone container.
+    owner: String,
     /// Last modification time, as seconds and nanoseconds since the Unix epoch.
     changed: (i64, i64),
     bytes: u64,
@@ -164,15 +181,27 @@ struct RetainedLog {
 impl RetainedLog {
     fn inspect(path: &Path) -> io::Result<Self> {
         let own = fs::metadata(path)?;
-        let service = fs::read_to_string(path.join(OWNER_FILE)).unwrap_or_default();
+        let owner = fs::read_to_string(path.join(OWNER_FILE)).unwrap_or_default();
         let mut log =
-            Self { path: path.to_owned(), service, changed: (own.mtime(), own.mtime_nsec()), bytes: 0 };
+            Self { path: path.to_owned(), owner, changed: (own.mtime(), own.mtime_nsec()), bytes: 0 };
         for part in fs::read_dir(path)? {
             let part = part?.metadata()?;
             log.changed = log.changed.max((part.mtime(), part.mtime_nsec()));
             log.bytes = log.bytes.saturating_add(part.len());
         }
         Ok(log)
+    }
+
+    /// Returns `None` unless the log belongs to a task of a service.
+    fn describe(&self) -> Option<TaskLog> {
+        let mut lines = self.owner.lines().skip(1);
+        let (seconds, nanos) = self.changed;
+        Some(TaskLog {
+            task: self.path.file_name()?.to_str()?.parse().ok()?,
+            service: lines.next()?.parse().ok()?,
+            slot: lines.next()?.rsplit('.').nth(1)?.to_owned(),
+            changed: Timestamp(seconds.checked_mul(1_000_000_000)?.checked_add(nanos)?.try_into().ok()?),
+        })
     }
 }
 
@@ -227,7 +256,7 @@ mod tests {
             let logs = services.iter().flat_map(|&(service, count, bytes)| {
                 let log = move |_| RetainedLog {
                     path: PathBuf::new(),
-                    service: service.into(),
+                    owner: service.into(),
                     changed: (0, 0),
                     bytes,
                 };

@@ -1,7 +1,8 @@
 //! Collects the logs of a stack, a service or a task from all nodes.
 //!
 //! The leader first fetches the existing records and merges them by time. With `follow`, it then forwards new records
-//! as they arrive.
+//! as they arrive. With `retained`, it also reads the [`retained_logs`] of tasks that are no longer in the store. That
+//! is not the default, because Docker's CLI fails on a line whose task it cannot inspect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -31,6 +32,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
 use super::logs::{self, LogFormat};
+use super::retained_logs::{self, RetainedLog};
 use crate::cluster::nodes::NodeError;
 use crate::cluster::store::StoreEvent;
 use crate::cluster::{ClusterApi, wire};
@@ -100,6 +102,9 @@ pub async fn of_task(
 ///
 /// Streams the logs of all services in a stack. The parameters are those of Docker's `GET /services/ID/logs`, and the
 /// response is always multiplexed.
+///
+/// - `retained`: if true, includes the logs that the nodes still have of tasks that are no longer in the task history.
+///   Their `details` include `mesh.task.slot`. `GET /services/ID/logs` has this parameter too.
 pub async fn of_stack(
     State(api): State<ClusterApi>,
     Path(name): Path,
@@ -124,8 +129,9 @@ impl Scope {
     /// Returns a log source for each requested task that has been assigned to a node.
     fn sources(&self, store: &Store) -> Vec<Source> {
         let source = |task: &Task| {
-            let (context, had_started) = (context(task), task.status.state >= TaskState::Running);
             let node = task.node?;
+            let (context, had_started) =
+                (context(node, task.service, task.id), task.status.state >= TaskState::Running);
             let host = store.hostname(node);
             Some(Source { task: task.id, node, host, context, had_started, since: Timestamp::ZERO })
         };
@@ -137,6 +143,15 @@ impl Scope {
                 .collect(),
             Self::Service(id) => store.service_tasks(id).filter_map(|task| source(task)).collect(),
             Self::Task(id) => store.task(id).and_then(|task| source(task)).into_iter().collect(),
+        }
+    }
+
+    /// Returns the services whose logs are requested as a whole.
+    fn services(&self, store: &Store) -> BTreeSet<ServiceId> {
+        match self {
+            Self::Stack(name) => store.stack_services(name).map(|service| service.id).collect(),
+            Self::Service(id) => BTreeSet::from([*id]),
+            Self::Task(_) => BTreeSet::new(),
         }
     }
 
@@ -175,11 +190,9 @@ impl Source {
 
 /// Returns a task's node ID, service ID and task ID as comma-separated `key=value` pairs. Docker clients use these IDs
 /// to build the prefix of each log line.
-fn context(task: &Task) -> String {
-    let node = task.node.map(|node| node.to_string()).unwrap_or_default();
+fn context(node: NodeId, service: ServiceId, task: TaskId) -> String {
     format!(
-        "com.docker.swarm.node.id={node},com.docker.swarm.service.id={},com.docker.swarm.task.id={}",
-        task.service, task.id
+        "com.docker.swarm.node.id={node},com.docker.swarm.service.id={service},com.docker.swarm.task.id={task}"
     )
 }
 
@@ -202,6 +215,7 @@ fn collect(
         query: logs::query(params)?,
         format,
         details: params.flag("details"),
+        retained: params.flag("retained"),
         sender: sender.clone(),
     };
     tokio::spawn(async move {
@@ -236,6 +250,8 @@ struct Collector {
     query: LogQuery,
     format: LogFormat,
     details: bool,
+    /// Whether to include the tasks that are no longer in the store.
+    retained: bool,
     sender: mpsc::Sender<Bytes>,
 }
 
@@ -244,15 +260,19 @@ impl Collector {
         let Ok(replicated) = self.api.cluster.manager() else { return Ok(()) };
         // Subscribe before reading the store, so that no new task is missed.
         let mut store_events = replicated.events();
-        let mut sources = self.scope.sources(&replicated.store());
-        let mut failures = self.send_existing(&mut sources).await?;
+        let store = replicated.store();
+        let mut sources = self.scope.sources(&store);
+        let mut known: BTreeSet<TaskId> = sources.iter().map(|source| source.task).collect();
+        let (retained, mut failures) = self.find_retained(&store).await;
+        drop(store);
+        sources.extend(retained.into_iter().filter(|source| known.insert(source.task)));
+        let unread = self.send_existing(&mut sources).await?;
+        // With `follow`, discard the errors from the first read of each task's log. The code below continues each log
+        // where that read stopped, so the missing records are requested again.
         if !self.query.follow {
+            failures.extend(unread);
             return self.send_failures(&failures).await;
         }
-        let mut known: BTreeSet<TaskId> = sources.iter().map(|source| source.task).collect();
-        // Discard the errors from the first read of each task's log. The code below continues each log where that read
-        // stopped, so the missing records are requested again.
-        failures.clear();
         let mut followed: FuturesUnordered<_> =
             sources.into_iter().map(|source| self.follow(source)).collect();
         while !followed.is_empty() || self.scope.can_gain_tasks(&replicated.store()) {
@@ -270,6 +290,35 @@ impl Collector {
             }
         }
         self.send_failures(&failures).await
+    }
+
+    /// Returns the logs of tasks that are not in `store`, if the client has requested them. Also returns a failure for
+    /// each node that could not list its logs.
+    async fn find_retained(&self, store: &Store) -> (Vec<Source>, Vec<Failure>) {
+        let query = retained_logs::Query { services: self.scope.services(store), since: self.query.since.0 };
+        let nodes: Vec<_> = store.nodes().filter(|_| self.retained && !query.services.is_empty()).collect();
+        let lists = join_all(nodes.iter().map(|node| query.send(&self.clients, node))).await;
+        let (mut sources, mut failures) = (Vec::new(), Vec::new());
+        for (node, list) in nodes.iter().map(|node| node.id).zip(lists) {
+            let source = |RetainedLog { task, service, slot }| {
+                let context = format!("{},mesh.task.slot={slot}", context(node, service, task));
+                Source {
+                    task,
+                    node,
+                    host: store.hostname(node),
+                    context,
+                    had_started: true,
+                    since: Timestamp::ZERO,
+                }
+            };
+            match list {
+                Ok(logs) => {
+                    sources.extend(logs.into_iter().filter(|log| store.task(log.task).is_none()).map(source))
+                }
+                Err(error) => failures.push(Failure { host: store.hostname(node), error }),
+            }
+        }
+        (sources, failures)
     }
 
     /// Sends the existing log records of all tasks in `sources`, in time order. Returns an error message for each log

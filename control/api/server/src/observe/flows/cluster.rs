@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::node::{EVENTS_MAX, PERIOD};
-use super::query::FlowQuery;
+use super::query::{FlowMode, FlowQuery};
 use super::warning;
 use crate::cluster::nodes::NodeError;
 use crate::observe::nodes::{Cluster, Flows};
@@ -40,6 +40,9 @@ pub const FLOW_MAX: usize = 2_048;
 /// reading from the nodes, which then drop events and count them as lost.
 const QUEUE_LENGTH: usize = 256;
 
+/// Maximum number of warnings that a node may append to a list.
+pub(super) const WARNINGS_MAX: usize = 8;
+
 /// Returns the matching flows of all nodes, with a warning for each node whose flows are incomplete. Fails if a `node`
 /// filter matches no node.
 ///
@@ -48,7 +51,7 @@ const QUEUE_LENGTH: usize = 256;
 pub fn gather(cluster: impl Cluster, query: FlowQuery) -> Result<BoxStream<'static, Flow>, FilterError> {
     let (store, cluster) = (cluster.store(), Arc::new(cluster));
     query.check_nodes(&store.nodes().map(AsRef::as_ref).collect::<Vec<&Node>>())?;
-    if !query.follow {
+    if query.mode != FlowMode::Follow {
         return Ok(list_all(&cluster, &query));
     }
     let (to, events) = mpsc::channel(QUEUE_LENGTH);
@@ -64,7 +67,19 @@ fn list_all(cluster: &Arc<impl Cluster>, query: &FlowQuery) -> BoxStream<'static
         sources.into_iter().map(|source| source.list(Arc::clone(cluster), query.request(share), share));
     // Fetch the flows from all nodes before sending anything to the API client. Otherwise, the requests to the nodes
     // could time out while a slow client reads the response.
-    stream::once(futures_util::future::join_all(lists)).flat_map(stream::iter).flat_map(stream::iter).boxed()
+    stream::once(futures_util::future::join_all(lists)).map(merge).flat_map(stream::iter).boxed()
+}
+
+/// Merges the nodes' lists. Events are sorted by time, open flows precede closed ones, and warnings come last.
+pub(super) fn merge(lists: Vec<Vec<Flow>>) -> Vec<Flow> {
+    fn order(flow: &Flow) -> (bool, bool, &str) {
+        // Without the final `Z`, times with fractions of different lengths sort correctly as text.
+        let time = if flow.event.is_empty() { "" } else { flow.time.trim_end_matches('Z') };
+        (!flow.warning.is_empty(), matches!(flow.state.as_str(), "closing" | "refused"), time)
+    }
+    let mut flows: Vec<_> = lists.into_iter().flatten().collect();
+    flows.sort_by(|one, other| order(one).cmp(&order(other)));
+    flows
 }
 
 /// Forwards flow events to the channel `to` for as long as this manager is the leader. The events come from all nodes
@@ -120,9 +135,7 @@ impl Source {
         let read = async {
             let mut reported = self.open(&*cluster, &request).await?;
             while let Some(flow) = next(&mut reported).await? {
-                // A node may send up to `limit` flows, followed by one warning that the list is truncated. Reject the
-                // response if yet another entry arrives.
-                if flows.len() > limit {
+                if flows.len() >= limit + WARNINGS_MAX {
                     return Err(NodeError::InvalidResponse);
                 }
                 flows.push(self.with_node_name(flow));

@@ -1,4 +1,4 @@
-//! Lists the network flows that this node tracks, and streams events about them.
+//! Lists the network flows that this node tracks or has recorded, and streams events about them.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -6,11 +6,16 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use mesh_api::mesh::Flow;
-use mesh_dataplane::{Dataplane, DataplaneError, FlowRecord};
+use mesh_convert::time_text;
+use mesh_core::time::Timestamp;
+use mesh_dataplane::{
+    Dataplane, DataplaneError, FlowRecord, HistoryGap, HistoryQuery, LiveFlow, monotonic_now,
+};
+use mesh_rpc::clock::now;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::time::{Instant, sleep_until};
 
-use super::query::FlowQuery;
+use super::query::{FlowMode, FlowQuery};
 use super::warning;
 use crate::observe::view;
 
@@ -18,19 +23,57 @@ use crate::observe::view;
 pub(super) const EVENTS_MAX: usize = 1_000;
 pub(super) const PERIOD: Duration = Duration::from_secs(1);
 
-/// Returns the flows that match `query`. If more flows match than the query's limit allows, the list is truncated and
-/// its last item is a warning. Fails if the eBPF maps cannot be read.
+/// Returns the tracked flows or past events that match `query`, followed by warnings if the list is incomplete. Fails
+/// if the eBPF maps cannot be read.
 ///
-/// This function scans whole maps, so it must not run on a tokio worker thread.
+/// This function blocks, so it must not run on a tokio worker thread.
 pub fn list(dataplane: &Dataplane, query: &FlowQuery) -> Result<Vec<Flow>, DataplaneError> {
-    let found = dataplane.flows_where(query.limit + 1, |flow| query.wants_flow(flow))?;
-    let more = (found.len() > query.limit).then(|| {
-        warning(format!(
-            "the list is limited to {} of this node's flows; use a filter to see the other flows",
-            query.limit
-        ))
-    });
-    Ok(found.into_iter().take(query.limit).map(view::live_flow).chain(more).collect())
+    let (limit, wanted) = (query.limit, |flow: &LiveFlow| query.wants_flow(flow));
+    let found = match query.mode {
+        FlowMode::Past { since, until } => {
+            let period = monotonic(since)..=until.map_or(u64::MAX, monotonic);
+            let (successes, failures) = (query.wants_successes(), query.wants_failures());
+            let selected = HistoryQuery { period, successes, failures, limit };
+            let (records, gaps) = dataplane.past_flows(&selected, |record| query.wants_event(record))?;
+            let warnings = gaps.into_iter().map(|gap| warning(describe(gap, limit)));
+            return Ok(records.into_iter().map(view::flow_event).chain(warnings).collect());
+        }
+        FlowMode::Tracked { rtt: true } => dataplane.flows_with_sockets(limit + 1, wanted)?,
+        FlowMode::Tracked { rtt: false } | FlowMode::Follow => dataplane.flows_where(limit + 1, wanted)?,
+    };
+    let more = (found.len() > limit).then(|| warning(describe(HistoryGap::Truncated, limit)));
+    Ok(found.into_iter().take(limit).map(view::live_flow).chain(more).collect())
+}
+
+/// Converts a wall-clock time to `CLOCK_MONOTONIC` nanoseconds. A time before the boot becomes 0.
+fn monotonic(time: Timestamp) -> u64 {
+    monotonic_now().saturating_add(time.0).saturating_sub(now().0)
+}
+
+fn describe(gap: HistoryGap, limit: usize) -> String {
+    let time = |at| time_text(Timestamp(view::wall_clock(at).0.next_multiple_of(1_000_000_000)));
+    match gap {
+        HistoryGap::Started(at) => {
+            format!("the history begins at {}, when meshd started or joined", time(at))
+        }
+        HistoryGap::SuccessesOverwritten(at) => {
+            format!("some successful flows before {} have been overwritten", time(at))
+        }
+        HistoryGap::FailuresOverwritten(at) => {
+            format!("some failures before {} have been overwritten", time(at))
+        }
+        HistoryGap::RateLimited(at) => {
+            format!("only some of the packets that were dropped in floods before {} are recorded", time(at))
+        }
+        HistoryGap::RingFull(at) => {
+            format!("some flows before {} may be missing, because they arrived too fast", time(at))
+        }
+        HistoryGap::Truncated => {
+            format!(
+                "the list is limited to {limit} of this node's flows; use a filter to see the other flows"
+            )
+        }
+    }
 }
 
 /// Streams flow events until the node leaves its cluster.

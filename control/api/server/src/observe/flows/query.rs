@@ -3,12 +3,14 @@
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
+use mesh_abi::drop::DropReason;
 use mesh_api::engine::filter::{FilterError, Filters};
 use mesh_core::object::Node;
-use mesh_dataplane::{FlowPath, FlowRecord, LiveFlow};
+use mesh_core::time::Timestamp;
+use mesh_dataplane::{FlowEvent, FlowPath, FlowRecord, LiveFlow};
 use mesh_rpc::proto::FlowsRequest;
 
-use crate::observe::view::{event_name, kind_name, protocol_name, state_name};
+use crate::observe::view::{event_name, flow_protocol_name, kind_name, state_name};
 
 /// Maximum number of network flows that the API returns for one list request.
 const LIST_MAX: usize = 20_000;
@@ -16,17 +18,27 @@ const LIST_MAX: usize = 20_000;
 /// The flow filters that accept only a fixed set of values. Each entry holds a filter's name and its allowed values.
 const ENUM_FILTERS: [(&str, &[&str]); 4] = [
     ("kind", &["vip", "direct", "published", "egress"]),
-    ("protocol", &["tcp", "udp"]),
+    ("protocol", &["tcp", "udp", "icmp", "other"]),
     ("state", &["opening", "replied", "established", "closing", "refused"]),
     ("event", &["new", "closed", "refused", "dropped", "audited"]),
 ];
+
+/// The source of the flows that a request selects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FlowMode {
+    /// The flows in the conntrack maps. `rtt` adds the statistics of their sockets.
+    Tracked { rtt: bool },
+    /// The events in the history, by the clock of each node.
+    Past { since: Timestamp, until: Option<Timestamp> },
+    /// The events from now on.
+    Follow,
+}
 
 /// An API request to list or stream network flows.
 #[derive(Debug, Clone)]
 pub struct FlowQuery {
     filters: Filters,
-    /// Whether to stream future events instead of listing the current flows.
-    pub follow: bool,
+    pub mode: FlowMode,
     /// Whether the events are the requests of the proxies, which only admins may see.
     pub requests: bool,
     /// Maximum number of flows to list.
@@ -34,44 +46,39 @@ pub struct FlowQuery {
 }
 
 impl FlowQuery {
-    /// Validates the filters, and caps `limit` at 20,000. `follow` selects streaming events instead of listing flows.
-    /// Fails if a filter is unknown, is not available in the selected mode, or has an invalid value.
-    pub fn new(filters: Filters, follow: bool, limit: Option<u64>) -> Result<Self, FilterError> {
-        let mode_filter = if follow { "event" } else { "state" };
-        filters.check(&[
-            "node",
-            "service",
-            "caller",
-            "target",
-            "kind",
-            "protocol",
-            "address",
-            "port",
-            mode_filter,
-        ])?;
+    /// Validates the filters, and caps `limit` at 20,000. Fails if a filter is unknown, is not available in `mode`, or
+    /// has an invalid value.
+    pub fn new(filters: Filters, mode: FlowMode, limit: Option<u64>) -> Result<Self, FilterError> {
+        let common = ["node", "service", "caller", "target", "kind", "protocol", "address", "port"];
+        let is_tracked = matches!(mode, FlowMode::Tracked { .. });
+        let of_mode: &[_] = if is_tracked { &["state"] } else { &["event", "reason"] };
+        filters.check(&[&common, of_mode].concat())?;
+        filters.check_each("reason", |name| DropReason::ALL.iter().any(|reason| reason.name() == name))?;
         for (name, values) in ENUM_FILTERS {
             filters.check_values(name, values)?;
         }
         filters.check_each("address", |text| Ipv4Addr::from_str(text).is_ok())?;
         filters.check_each("port", |text| u16::from_str(text).is_ok())?;
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(LIST_MAX).min(LIST_MAX);
-        Ok(Self { filters, follow, requests: false, limit })
+        Ok(Self { filters, mode, requests: false, limit })
     }
 
     /// Creates a query for request events. Fails if a filter is invalid or does not apply to requests.
     pub(super) fn of_requests(filters: Filters) -> Result<Self, FilterError> {
         filters.check(&["node", "service", "caller", "target", "port"])?;
-        Ok(Self { requests: true, ..Self::new(filters, true, None)? })
+        Ok(Self { requests: true, ..Self::new(filters, FlowMode::Follow, None)? })
     }
 
     /// Parses and validates the leader's request to this node.
     pub(crate) fn of_leader(request: &FlowsRequest) -> Result<Self, FilterError> {
         let filters = Filters::parse(&request.filters)?;
-        if request.requests {
-            Self::of_requests(filters)
-        } else {
-            Self::new(filters, request.follow, Some(request.limit))
-        }
+        let mode = match request.since {
+            _ if request.requests => return Self::of_requests(filters),
+            _ if request.follow => FlowMode::Follow,
+            Some(since) => FlowMode::Past { since: Timestamp(since), until: request.until.map(Timestamp) },
+            None => FlowMode::Tracked { rtt: request.rtt },
+        };
+        Self::new(filters, mode, Some(request.limit))
     }
 
     /// Fails if a `node` filter matches none of `nodes`.
@@ -88,9 +95,16 @@ impl FlowQuery {
     pub(super) fn request(&self, limit: usize) -> FlowsRequest {
         let mut filters = self.filters.clone();
         filters.remove("node");
+        let (since, until) = match self.mode {
+            FlowMode::Past { since, until } => (Some(since.0), until.map(|until| until.0)),
+            FlowMode::Tracked { .. } | FlowMode::Follow => (None, None),
+        };
         FlowsRequest {
             filters: filters.to_json(),
-            follow: self.follow,
+            follow: self.mode == FlowMode::Follow,
+            since,
+            until,
+            rtt: self.mode == FlowMode::Tracked { rtt: true },
             limit: limit as u64,
             requests: self.requests,
         }
@@ -101,7 +115,23 @@ impl FlowQuery {
     }
 
     pub(super) fn wants_event(&self, record: &FlowRecord) -> bool {
-        self.has("event", event_name(record.event)) && self.wants_path(&record.path)
+        let reason = match record.event {
+            FlowEvent::Dropped(reason) | FlowEvent::Audited(reason) => reason,
+            FlowEvent::New | FlowEvent::Closed | FlowEvent::Refused => "",
+        };
+        self.has("event", event_name(record.event))
+            && self.has("reason", reason)
+            && self.wants_path(&record.path)
+    }
+
+    /// Returns whether the events of new or closed flows can match.
+    pub(super) fn wants_successes(&self) -> bool {
+        self.has("reason", "") && (self.has("event", "new") || self.has("event", "closed"))
+    }
+
+    /// Returns whether the events of refused, dropped or audited flows can match.
+    pub(super) fn wants_failures(&self) -> bool {
+        ["refused", "dropped", "audited"].iter().any(|event| self.has("event", event))
     }
 
     pub(super) fn wants_request(&self, caller: &str, target: &str, port: u16) -> bool {
@@ -118,7 +148,7 @@ impl FlowQuery {
             && self.has("caller", path.caller.as_deref().unwrap_or_default())
             && self.has("target", path.service.as_deref().unwrap_or_default())
             && self.has("kind", kind_name(path.kind))
-            && self.has("protocol", protocol_name(path.protocol))
+            && self.has("protocol", flow_protocol_name(path.protocol))
             && self.filters.any("address", |text| ends.iter().any(|end| text.parse() == Ok(*end.ip())))
             && self.filters.any("port", |text| ends.iter().any(|end| text.parse() == Ok(end.port())))
     }

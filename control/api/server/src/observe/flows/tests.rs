@@ -11,14 +11,14 @@ use mesh_api::mesh::Flow;
 use mesh_core::id::NodeId;
 use mesh_core::store::Store;
 use mesh_core::testing::VirtualCluster;
-use mesh_dataplane::desired::Protocol;
-use mesh_dataplane::{FlowEvent, FlowKind, FlowPath, FlowRecord};
+use mesh_core::time::Timestamp;
+use mesh_dataplane::{FlowEvent, FlowKind, FlowPath, FlowProtocol, FlowRecord};
 use mesh_rpc::proto::FlowsRequest;
 use tokio::sync::broadcast;
 
-use super::cluster::{FLOW_MAX, gather};
+use super::cluster::{FLOW_MAX, WARNINGS_MAX, gather, merge};
 use super::node::{EVENTS_MAX, Follower, FollowerItem};
-use super::query::FlowQuery;
+use super::query::{FlowMode, FlowQuery};
 use crate::cluster::nodes::NodeError;
 use crate::observe::nodes::{Cluster, Flows};
 
@@ -27,12 +27,12 @@ fn query(text: &str, follow: bool) -> Result<FlowQuery, FilterError> {
     for (name, value) in text.split(' ').filter_map(|filter| filter.split_once('=')) {
         filters.add(name, value);
     }
-    FlowQuery::new(filters, follow, Some(3))
+    FlowQuery::new(filters, if follow { FlowMode::Follow } else { FlowMode::Tracked { rtt: false } }, Some(3))
 }
 
 fn record() -> FlowRecord {
     let path = FlowPath {
-        protocol: Protocol::Tcp,
+        protocol: FlowProtocol::Tcp,
         kind: FlowKind::Published,
         network: None,
         client: "192.0.2.200:40000".parse().unwrap(),
@@ -69,10 +69,13 @@ fn flow_is_selected_only_if_it_matches_every_filter() {
         "port=81",
         "address=192.0.2.20",
         "event=closed",
+        "reason=no-backend",
     ] {
         assert_eq!(wants(text), Some(false), "{text}");
     }
-    for text in ["colour=red", "port=http", "address=web", "protocol=sctp", "state=closing"] {
+    for text in
+        ["colour=red", "port=http", "address=web", "protocol=sctp", "state=closing", "reason=bad-luck"]
+    {
         assert_eq!(wants(text), None, "{text}");
     }
 }
@@ -143,7 +146,7 @@ async fn flow_query_warns_if_node_response_is_missing_or_invalid() {
     assert_eq!(long[0].warning, "flows are missing: the node sent an invalid response");
     assert_eq!(OneNode::new(|| Ok(endless("\u{1b}[31m"))).list().await, long);
     let many = OneNode::new(|| Ok(endless("web"))).list().await;
-    assert_eq!((&many[0].node, &many[4..]), (&long[0].node, &long[..]));
+    assert_eq!((&many[0].node, &many[3 + WARNINGS_MAX..]), (&long[0].node, &long[..]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -170,4 +173,25 @@ fn requests_cannot_be_selected_through_flow_filters() {
     assert!(requests(r#"{"kind":["vip"]}"#).is_err());
     let sent = FlowQuery::of_leader(&requests(r#"{"target":["db"]}"#).unwrap().request(0)).unwrap();
     assert!(sent.requests && sent.wants_request("app", "db", 80) && !sent.wants_request("db", "app", 80));
+}
+
+#[test]
+fn every_mode_reaches_the_node() {
+    let past = FlowMode::Past { since: Timestamp::ZERO, until: Some(Timestamp(7)) };
+    for mode in [past, FlowMode::Follow, FlowMode::Tracked { rtt: true }, FlowMode::Tracked { rtt: false }] {
+        let sent = FlowQuery::new(Filters::default(), mode, None).unwrap().request(1);
+        assert_eq!(FlowQuery::of_leader(&sent).unwrap().mode, mode);
+    }
+}
+
+#[test]
+fn merged_lists_are_sorted_by_time_or_state() {
+    let event = |time: &str| Flow { event: "new".to_owned(), time: time.to_owned(), ..Flow::default() };
+    let [first, second, third] = ["00:01Z", "00:01.5Z", "00:01.55Z"].map(event);
+    let gap = super::warning("gap".to_owned());
+    let lists = vec![vec![third.clone(), gap.clone()], vec![first.clone(), second.clone()]];
+    assert_eq!(merge(lists), [first, second, third, gap]);
+    let [open, closed] =
+        ["replied", "closing"].map(|state| Flow { state: state.to_owned(), ..Flow::default() });
+    assert_eq!(merge(vec![vec![closed.clone()], vec![open.clone()]]), [open, closed]);
 }
