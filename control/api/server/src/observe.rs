@@ -70,7 +70,7 @@ pub trait ObserveBackend: Send + Sync + 'static {
     /// proxy on this node serves it.
     async fn upstream(&self, frontend: &Frontend) -> Option<Upstream>;
 
-    /// Returns the flows that this node's dataplane currently tracks and that match `query`.
+    /// Returns the tracked flows or the past flow events of this node that match `query`.
     async fn flows(&self, query: FlowQuery) -> Result<Vec<Flow>, ApiError>;
 
     /// Returns a stream of this node's future flow events that match `query`.
