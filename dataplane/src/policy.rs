@@ -337,7 +337,7 @@ impl Connection {
             PolicyQuery { endpoint: self.endpoint, port: self.port, protocol, ..PolicyQuery::default() };
         let (labels, query): (&[Label], _) = match self.counterpart {
             Counterpart::Caller(caller) => (&[Label::Allow], PolicyQuery { caller, ..base }),
-            Counterpart::Service(_service) => (&[Label::Allow], base),
+            Counterpart::Service(service) => (&[Label::Allow], PolicyQuery { service, ..base }),
             Counterpart::Client { source, requested } => (
                 &[Label::Allow, Label::Clients],
                 PolicyQuery { src: source.into(), dst: requested.into(), ..base },

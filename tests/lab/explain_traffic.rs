@@ -291,6 +291,12 @@ fn explain_covers_idle_jobs_listen_queues_and_firewalls() {
     expect(&lab, "report db:80", 0, &["has the rule /report:80", "ok listener"]);
     expect(&lab, "alone db:80", 1, &["alone shares no network with db"]);
 
+    lab.must("service update --allow-from-rm app db");
+    assert!(inside(&lab, &app, || TcpStream::connect((addresses("db")[0], 80))).is_err());
+    expect(&lab, "app db:80", 1, &["1 dropped on n2 (policy-allow) in the last 10 minutes"]);
+    expect(&lab, "report db:80", 0, &["history no drop or refusal"]);
+    lab.must("service update --allow-from-add app db");
+
     let vip = inside(&lab, &app, || addresses("db")[0]);
     let connect = || TcpStream::connect_timeout(&(vip, 82).into(), Duration::from_millis(500));
     let listener = inside(&lab, &db, || Socket::new(Domain::IPV4, Type::STREAM, None).unwrap());

@@ -101,10 +101,16 @@ const PORTS: [u16; 7] = [1, 79, 80, 81, 255, 256, 65_535];
 /// Returns whether `policy_verdict`, which `meshctl explain` runs, allows the connection.
 fn explained(world: &World, connection: &Connection) -> bool {
     connection.queries().iter().all(
-        |(_, PolicyQuery { endpoint, caller, src, dst, scope, port, protocol })| {
+        |(_, PolicyQuery { endpoint, caller, src, dst, scope, port, protocol, service })| {
             let words = [*endpoint, *caller, src.raw(), dst.raw(), *scope].map(u32::to_ne_bytes);
             let halves = [*port, *protocol].map(u16::to_ne_bytes);
-            let frame = [&[0; QUERY_OFFSET], words.as_flattened(), halves.as_flattened(), &[0; 24]].concat();
+            let frame = [
+                &[0; QUERY_OFFSET],
+                words.as_flattened(),
+                halves.as_flattened(),
+                service.map(u64::to_ne_bytes).as_flattened(),
+            ]
+            .concat();
             let output =
                 test_run(world.loaded.program(program::POLICY_VERDICT), Context::default(), &frame).unwrap();
             assert_ne!(output.result.cast_unsigned(), UNKNOWN_ENDPOINT);
@@ -199,6 +205,9 @@ fn random_rules_give_expected_verdicts_for_packets_and_explain() {
                     probe_proxied(&world, source_port, |port| {
                         [caller, twin].map(|it| model(it, port, false))
                     });
+                    let counterpart = Counterpart::service(caller);
+                    let idle = Connection { endpoint: BOB, counterpart, port: 80, udp: false };
+                    assert_eq!(explained(&world, &idle), model(caller, 80, false), "without an endpoint");
                     probe(&world, &mut source_port, |port, udp| model(caller, port, udp))
                 };
                 let [denied, allowed] = world.loaded.netns.clone().run(run).unwrap();

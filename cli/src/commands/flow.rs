@@ -113,20 +113,8 @@ const PAST_COLUMNS: &[&str] = &["Time", "Node", "Event", "Source", "Destination"
 /// The default columns with `--rtt`.
 const RTT_COLUMNS: &[&str] = &["Node", "Source", "Destination", "Service", "State", "RTT", "Retransmissions"];
 
-const COLUMNS: &[&str] = &[
-    "Node",
-    "Protocol",
-    "CallerTask",
-    "Client",
-    "Frontend",
-    "Backend",
-    "Service",
-    "Kind",
-    "State",
-    "Idle",
-    "Sent",
-    "Received",
-];
+const COLUMNS: &[&str] =
+    &["Node", "Source", "Destination", "Backend", "Service", "State", "Idle", "Sent", "Received"];
 
 /// Runs the selected subcommand.
 pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {

@@ -33,8 +33,8 @@ const MOVABLE: &[&str] = &[
     "STATUS",
     "TASKS",
 ];
-/// Maximum number of characters of a cell that always stays in its row.
-const SHORT_CELL: usize = 12;
+/// Maximum number of characters of a cell that is neither shortened nor moved.
+const SHORT_CELL: usize = 8;
 /// The indentation of a cell that is printed below its row.
 const INDENT: &str = "    ";
 /// Number of characters in the ID of a task or node.
@@ -100,12 +100,18 @@ fn shorten(heading: &str, cell: &str, length: usize) -> String {
         _ if count(cell) <= length => cell.to_owned(),
         "COMMAND" | "BACKEND ADDRESSES" => ellipsis(cell, length.max(SHORT_CELL)),
         "IMAGE" => shorten_image(cell, length),
-        _ => match cell.rsplit_once('.') {
-            Some((name, id)) if id.len() == ID_LENGTH && id.bytes().all(|it| it.is_ascii_alphanumeric()) => {
-                ellipsis(cell, length.max(count(name) + ".abcd…".chars().count()))
+        _ => {
+            // The name of a global service's task ends with two IDs: the node's and the task's.
+            let is_id =
+                |part: &&str| part.len() == ID_LENGTH && part.bytes().all(|it| it.is_ascii_alphanumeric());
+            let ids = cell.split('.').skip(1).filter(is_id).count();
+            let kept = count(cell) - ids * (ID_LENGTH + 1) + count(".abcd…");
+            if cell.rsplit('.').take(ids).all(|part| is_id(&part)) {
+                ellipsis(cell, length.max(kept))
+            } else {
+                cell.to_owned()
             }
-            _ => cell.to_owned(),
-        },
+        }
     }
 }
 
@@ -116,7 +122,7 @@ fn shorten_image(image: &str, length: usize) -> String {
         _ => image.to_owned(),
     };
     match name.split_once('@') {
-        Some((tagged, _)) => ellipsis(&name, length.max(count(tagged) + "@abcd…".chars().count())),
+        Some((tagged, _)) => ellipsis(&name, length.max(count(tagged) + count("@abcd…"))),
         None => name,
     }
 }
@@ -226,6 +232,8 @@ mod tests {
 
     #[test]
     fn chosen_names_are_never_cut() {
+        let global = "log-agent.96qm34c8bp2otvg5x8zqhbbes.2x46sujdbt5v93pngo9xx2zoe";
+        assert_eq!(fitted(&["NAME", global], 5), ["NAME", "log-agent.96qm…"]);
         assert_eq!(
             fitted(&["NAME|STATUS", "shop.example.com|ok"], 5),
             ["NAME              STATUS", "shop.example.com  ok"]

@@ -214,7 +214,7 @@ pub fn run_once(program: BorrowedFd<'_>) -> io::Result<()> {
 
 /// Runs [`mesh_abi::program::POLICY_VERDICT`] in the calling thread's network namespace, and returns its verdict.
 pub fn run_query(program: BorrowedFd<'_>, query: &PolicyQuery) -> io::Result<u32> {
-    let mut frame = [0; 64];
+    let mut frame = [0; QUERY_OFFSET + size_of::<PolicyQuery>()];
     let field = &mut frame[QUERY_OFFSET..][..size_of::<PolicyQuery>()];
     // SAFETY: `field` has the size of a `PolicyQuery`, which has no padding.
     unsafe { field.as_mut_ptr().cast::<PolicyQuery>().write_unaligned(*query) };
@@ -222,7 +222,7 @@ pub fn run_query(program: BorrowedFd<'_>, query: &PolicyQuery) -> io::Result<u32
 }
 
 /// Runs a traffic control program once on `frame`, and returns the program's result.
-fn run(program: BorrowedFd<'_>, mut frame: [u8; 64]) -> io::Result<u32> {
+fn run<const N: usize>(program: BorrowedFd<'_>, mut frame: [u8; N]) -> io::Result<u32> {
     // Set the Ethernet type to IPv4. The kernel derives the packet's protocol from this field, and keeps that protocol
     // if the packet is redirected to an interface without Ethernet headers.
     frame[12..14].copy_from_slice(&0x0800_u16.to_be_bytes());

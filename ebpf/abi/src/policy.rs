@@ -127,7 +127,7 @@ shared! {
     }
 
     /// The input of [`crate::program::POLICY_VERDICT`]: the first packet of a connection.
-    pub struct PolicyQuery: 24 {
+    pub struct PolicyQuery: 88 {
         /// ID of the local endpoint whose policy applies. This is the source for egress, and otherwise the target.
         pub endpoint: u32,
         /// Endpoint ID of the calling task, or 0 if the packet arrives through a published port or is egress traffic.
@@ -142,6 +142,8 @@ shared! {
         pub port: u16,
         /// IP protocol number.
         pub protocol: u16,
+        /// Key of the calling service if the caller has no endpoint, and otherwise all zeros.
+        pub service: PeerKey,
     }
 }
 

@@ -317,6 +317,11 @@ pub fn answer(query: &PolicyQuery, to_host: bool) -> u32 {
             protocol,
         );
     }
+    if query.service[0] != 0 {
+        set_name(key, &query.service);
+        store!(key, policy = policy, scope = Scope::Allow as u32);
+        return evaluate_rules(key, port.into(), protocol.into());
+    }
     match ENDPOINTS_BY_ID.lookup(query.caller) {
         None if query.caller != 0 => UNKNOWN_ENDPOINT,
         None if !may_be_task(query.src, query.dst) => UNRESTRICTED,

@@ -5,6 +5,7 @@
 //! ([`backends`]). A step that no node could test is reported as not checked.
 
 mod backends;
+mod history;
 mod overlap;
 mod source;
 mod target;
@@ -26,6 +27,7 @@ use mesh_manager::node_clients::NodeClient;
 use mesh_policy::Label;
 use mesh_rpc::proto::ResolveRequest;
 
+use self::history::Path;
 use self::source::Source;
 use self::target::{Port, Route};
 pub(super) use self::url::{lacks_certificate, node_problem};
@@ -56,7 +58,8 @@ pub async fn explain(
     let (host, port) = if url.is_some() { Default::default() } else { target::parse(params.text("target"))? };
     let store = api.cluster.manager()?.read().await?;
     let leader = api.cluster.info().node.ok_or(ApiError::NotManager)?;
-    let mut explainer = Explainer { api: &api, store: &store, leader, host, port, checks: Vec::new() };
+    let mut explainer =
+        Explainer { api: &api, store: &store, leader, host, port, path: None, checks: Vec::new() };
     let source = params.text("source");
     let result = match source.parse() {
         _ if let Some(url) = url => explainer.follow_url(source, url).await,
@@ -68,6 +71,11 @@ pub async fn explain(
         Ok(()) => {}
         Err(Stop::Error(error)) => return Err(error),
         Err(Stop::Last(check)) => explainer.checks.push(check),
+    }
+    if let Some(path) = &explainer.path {
+        // The last check remains the one that decides.
+        let history = explainer.check_history(path).await?;
+        explainer.checks.insert(explainer.checks.len().saturating_sub(1), history);
     }
     Ok(JsonResponse(explainer.checks))
 }
@@ -114,6 +122,8 @@ struct Explainer<'a> {
     leader: NodeId,
     host: &'a str,
     port: Port,
+    /// The flows whose history is reported, once the target is known.
+    path: Option<Path>,
     /// The results so far.
     checks: Vec<ConnectionCheck>,
 }
@@ -172,6 +182,7 @@ impl Explainer<'_> {
         if let Some(route) = target::in_networks(store, source, host, &addresses, port)? {
             return self.reach(&route).await;
         }
+        self.path = Some(Path::of_egress(store, source, &addresses, port));
         let endpoint = source.egress_endpoint(store)?;
         let is_blocked = store.cluster().is_some_and(|it| it.spec.labels.parsed().block_metadata);
         if is_blocked && let Some(address) = addresses.iter().find(|it| is_cloud_metadata(**it, port.number))

@@ -14,7 +14,7 @@ use super::ObserveApi;
 use super::flows::cluster::FLOW_MAX;
 use crate::cluster::nodes::NodeError;
 use crate::cluster::store::ReplicatedStore;
-use crate::cluster::wire;
+use crate::cluster::{ClusterBackend, wire};
 use crate::error::ApiError;
 
 /// A stream of the network flows that a node reports. An error item describes why the stream failed.
@@ -51,9 +51,13 @@ pub struct Nodes {
 
 impl Nodes {
     pub fn of(api: &ObserveApi) -> Result<Self, ApiError> {
+        Self::of_cluster(&*api.cluster)
+    }
+
+    pub fn of_cluster(cluster: &dyn ClusterBackend) -> Result<Self, ApiError> {
         Ok(Self {
-            replicated: api.cluster.manager()?,
-            clients: api.cluster.node_clients().ok_or(ApiError::NotManager)?,
+            replicated: cluster.manager()?,
+            clients: cluster.node_clients().ok_or(ApiError::NotManager)?,
         })
     }
 }

@@ -19,6 +19,7 @@ use mesh_manager::node_clients::NodeClient;
 use mesh_policy::Label;
 use mesh_rpc::proto::{CheckConnectionRequest, DiagnosticsRequest};
 
+use super::history::Path;
 use super::target::{self, Caller, Port, Route};
 use super::{BACKENDS_MAX, Explainer, Stop, TEST_TIMEOUT, finding, obstacle, passed, unchecked};
 use crate::cluster::nodes::{encode, query};
@@ -67,6 +68,7 @@ impl<'a> Explainer<'a> {
     /// Checks the backends of `route`, and whether the connection would wait if none accepts it.
     pub(super) async fn reach(&mut self, route: &Route<'_>) -> Result<(), Stop> {
         self.pass("network", route.description.clone());
+        self.path = Path::of_route(self.store, route, self.port).or(self.path.take());
         let frontends: Vec<_> = route.frontends.iter().map(|(frontend, _)| frontend.clone()).collect();
         let applied = backends::of_node(&*self.api.cluster, self.store, route.node, &frontends).await;
         let applied = applied.map_err(|error| self.aborted("backends", route.node, &error))?;
