@@ -28,10 +28,11 @@ pub enum Verb {
 /// Arguments of `meshctl explain`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Checks DNS, the network, the backends that the node uses, the path between the nodes, network policy, \
-                        recent failures and the listening socket. For a URL, also checks the gateways and their ports, \
-                        the route and the certificate. A step that could not be tested is marked 'not checked'. Exits \
-                        with status 1 if all or some connections fail, or if the source's node does not respond.\n\n\
+    after_help = "Checks DNS, the network, the backends that the node uses, the path between the nodes, network \
+                        policy, recent failures and the listening socket. For a URL, also checks the gateways and \
+                        their ports, the route and the certificate. A step that could not be tested is marked 'not \
+                        checked'. Exits with status 1 if all or some connections fail, or if the source's node does \
+                        not respond.\n\n\
                         Examples:\n  \
                         meshctl explain https://shop.example.com/cart\n  \
                         meshctl explain 203.0.113.7 https://shop.example.com/admin\n  \
