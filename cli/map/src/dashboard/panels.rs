@@ -9,7 +9,7 @@ use mesh_api::human::{printable, short_task_name};
 use mesh_api::map::{ClusterUsage, EdgeRequests, MapEdge, ServiceMap};
 use mesh_api::mesh::{PathRoute, PeerPath, Rollout, Vip};
 use mesh_api::percent_encode;
-use mesh_api::policy::ConnectionCheck;
+use mesh_api::policy::{CheckStatus, ConnectionCheck};
 use mesh_api::status::{NodePaths, Status, SubjectKind};
 
 use super::network::flow_table;
@@ -18,7 +18,7 @@ use super::widgets::{
     self, Query, age, badge, bytes, edge_query, empty, meter, optional, table, text, tile, update_state,
     value,
 };
-use crate::summary::{Health, Summary, duration, outcomes, percent, request_cells};
+use crate::summary::{self, Health, Summary, duration, outcomes, percent, request_cells};
 use crate::{Daemon, filters};
 
 /// Maximum number of tasks, backends or log lines in a panel. The flow table shows a third as many rows.
@@ -256,6 +256,7 @@ pub async fn edge(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
         dl.tiles {
             @for (caption, text) in [("Rate", rate), ("Success", success), ("p50", p50), ("p99", p99)] { (tile(caption, &value(&text))) }
         }
+        div { @if summary::has_only_status_codes(edge) { p.empty { (summary::STATUS_CODES_NOTE) } } }
         dl.tiles.facts {
             (tile("Responses", &optional(traffic.requests.as_ref().map(outcomes))))
             (tile("Open connections", &text(traffic.open)))
@@ -312,9 +313,15 @@ pub async fn explain(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
         format!("/mesh/v1/explain?source={}&target={}", percent_encode(&source), percent_encode(&target));
     let checks: Vec<ConnectionCheck> = daemon.get(&path).await?;
     Ok(html! {
-        ul.checks { @for ConnectionCheck { check, passed, detail, fix } in &checks {
+        ul.checks { @for ConnectionCheck { check, status, detail, fix } in &checks {
             li {
-                (badge(if *passed { Health::Good } else { Health::Failing }, &format!("{} {check}", if *passed { "✓" } else { "✗" })))
+                @let (health, sign) = match status {
+                    CheckStatus::Ok | CheckStatus::Note => (Health::Good, "✓"),
+                    CheckStatus::Degraded => (Health::Degraded, "!"),
+                    CheckStatus::Held | CheckStatus::Failed => (Health::Failing, "✗"),
+                    CheckStatus::Aborted | CheckStatus::NotChecked => (Health::Unknown, "not checked:"),
+                };
+                (badge(health, &format!("{sign} {check}")))
                 div { (detail) @if !fix.is_empty() { pre { "Fix: " (fix) } } }
             }
         } }

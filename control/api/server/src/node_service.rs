@@ -35,7 +35,7 @@ use crate::cluster::nodes::{decode, expect_message};
 use crate::cluster::wire::{self, Messages};
 use crate::docker::containers::exec_sessions::DebugSession;
 use crate::docker::containers::{
-    self, archive, debug, exec_runner, find, find_running, is_running, port_forward, show,
+    self, archive, debug, exec_runner, find, find_running, is_running, port_forward, retained_logs, show,
 };
 use crate::docker::{DockerApi, images, volumes};
 use crate::error::{ApiError, conflict};
@@ -43,7 +43,9 @@ use crate::http::owner::Owner;
 use crate::http::response;
 use crate::http::transfer::chunks;
 use crate::observe::diagnostics::Depth;
-use crate::observe::{ObserveApi, capture, diagnostics, dns, flows, policy, traffic, usage};
+use crate::observe::{
+    ObserveApi, backends, capture, diagnostics, dns, flows, gateway_ports, policy, traffic, usage,
+};
 
 /// Time between two samples of a container's resource usage.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -182,6 +184,11 @@ impl Node for NodeService {
         Ok(mark_terminal(until_closed(self, messages.err_into::<Status>().try_flatten()), is_terminal))
     }
 
+    async fn list_logs(&self, request: Request<Document>) -> Reply<Document> {
+        let query: retained_logs::Query = decode(request.get_ref())?;
+        document(&query.select(self.docker.backend.runtime()?.list_logs().await.map_err(failed)?))
+    }
+
     async fn stats(&self, request: Request<ContainerRequest>) -> Reply<Self::StatsStream> {
         let (runtime, found) = find_running(&self.docker, &request.get_ref().container).await?;
         let on_host = found.launch.options.host_network;
@@ -219,10 +226,11 @@ impl Node for NodeService {
 
     async fn resolve(&self, request: Request<ResolveRequest>) -> Reply<Document> {
         let ResolveRequest { container, name, record_type } = request.into_inner();
-        let (_, found) = find(&self.docker, &container).await?;
-        document(
-            &dns::resolve_name(&self.observe, Some(found.launch.id.to_string()), &name, &record_type).await?,
-        )
+        let task = match container.as_str() {
+            "" => None,
+            container => Some(find(&self.docker, container).await?.1.launch.id.to_string()),
+        };
+        document(&dns::resolve_name(&self.observe, task, &name, &record_type).await?)
     }
 
     async fn capture(&self, request: Request<CaptureRequest>) -> Reply<Self::CaptureStream> {
@@ -347,8 +355,12 @@ impl Node for NodeService {
         document(&self.observe.backend.policy_counts().await?)
     }
 
-    async fn hold(&self, request: Request<Document>) -> Reply<Document> {
-        document(&self.observe.backend.hold_seconds(decode(request.get_ref())?).await?)
+    async fn backends(&self, request: Request<Document>) -> Reply<Document> {
+        document(&backends::local(&self.observe, decode(request.get_ref())?).await?)
+    }
+
+    async fn test_ports(&self, request: Request<Document>) -> Reply<Document> {
+        document(&gateway_ports::connect_all(decode(request.get_ref())?).await)
     }
 
     async fn check_connection(&self, request: Request<CheckConnectionRequest>) -> Reply<Document> {
