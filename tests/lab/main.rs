@@ -54,6 +54,7 @@ mod grpc;
 mod harness;
 mod health;
 mod helpers;
+mod history;
 mod hold;
 mod host_shutdown;
 mod images;

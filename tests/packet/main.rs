@@ -50,6 +50,7 @@ mod policy;
 mod probes;
 mod proxy;
 mod published;
+mod records;
 mod reopening;
 mod stack;
 mod tunnelled;

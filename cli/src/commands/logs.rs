@@ -255,7 +255,7 @@ impl Reader<'_> {
             format!("{id}@{node}    | ")
         } else {
             // The daemon sends the slot of a task that can no longer be inspected.
-            let slot = match value("mesh.task.slot") {
+            let slot = match value("slot") {
                 slot if slot.is_empty() => {
                     self.client.http().get::<Task>(&format!("/tasks/{id}")).await?.slot_name()
                 }

@@ -13,7 +13,7 @@ explains those names. Each node has its own counters, which you can read from it
 ## Drop reasons
 
 The reason appears in the `reason` label of `mesh_dataplane_dropped_packets_total`.
-`meshctl flow watch --filter event=dropped` also shows rejected TCP and UDP packets, but not spoofed or invalid ones.";
+`meshctl flow ls --since 10m --filter event=dropped` shows the packets, [up to a rate limit](../guides/flows.md).";
 
 const PATHS: &str = "
 ## Path counters

@@ -142,6 +142,7 @@ extern "C" fn record_dropped_frame(skb: *mut __sk_buff, reason: u32) -> i32 {
         (record.original.src, record.original.dst) = (address(ETH_LEN + 14), address(ETH_LEN + 24));
     }
     match interface {
+        Some(interface) if reason == DropReason::HostToTask as u32 => record.vni = interface.vni,
         Some(interface) => (record.vni, record.opener) = (interface.vni, interface.endpoint),
         None => record.vni = scratch::network_of(record.original.src, record.original.dst),
     }

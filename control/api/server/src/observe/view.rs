@@ -58,10 +58,10 @@ pub(crate) fn live_flow(seen: LiveFlow) -> Flow {
     }
 }
 
-/// Converts a flow event to its API type.
-pub(crate) fn flow_event(seen: FlowRecord) -> Flow {
+/// Converts a flow event to its API type. `boot` is the result of [`boot_time`].
+pub(crate) fn flow_event(seen: FlowRecord, boot: Timestamp) -> Flow {
     Flow {
-        time: time_text(wall_clock(seen.at)),
+        time: time_text(boot + Duration::from_nanos(seen.at)),
         event: event_name(seen.event).to_owned(),
         reason: if let FlowEvent::Dropped(reason) | FlowEvent::Audited(reason) = seen.event {
             reason.to_owned()
@@ -139,9 +139,10 @@ pub(crate) fn protocol_name(protocol: Protocol) -> &'static str {
     }
 }
 
-/// Converts a `CLOCK_MONOTONIC` time in nanoseconds to wall-clock time.
-pub(crate) fn wall_clock(at: u64) -> Timestamp {
-    now() - Duration::from_nanos(monotonic_now().saturating_sub(at))
+/// Returns the wall-clock time at which `CLOCK_MONOTONIC` was 0. Two calls differ slightly, so the events of one list
+/// must share one result to stay in order.
+pub(crate) fn boot_time() -> Timestamp {
+    now() - Duration::from_nanos(monotonic_now())
 }
 
 /// Converts the dataplane's counters to their API type. The DNS counters are left empty.

@@ -188,7 +188,7 @@ async fn retained_logs_of_service_are_read_on_request() {
     assert_eq!(read(&client, path).await.0.len(), 1, "Docker's CLI cannot show a removed task");
     let (lines, failure) = read(&client, &format!("{path}&retained=1")).await;
     assert_eq!((lines.len(), failure), (2, None));
-    assert!(lines[1].ends_with(&format!("task.id={removed},mesh.task.slot=4 a")), "{lines:?}");
+    assert!(lines[1].ends_with(&format!("task.id={removed},slot=4 a")), "{lines:?}");
 
     retained.lock().unwrap()[1].slot = "\u{1b}[2J".to_owned();
     let (lines, failure) = read(&client, &format!("{path}&retained=1")).await;

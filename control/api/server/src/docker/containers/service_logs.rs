@@ -104,7 +104,7 @@ pub async fn of_task(
 /// response is always multiplexed.
 ///
 /// - `retained`: if true, includes the logs that the nodes still have of tasks that are no longer in the task history.
-///   Their `details` include `mesh.task.slot`. `GET /services/ID/logs` has this parameter too.
+///   Their `details` include `slot`. `GET /services/ID/logs` has this parameter too.
 pub async fn of_stack(
     State(api): State<ClusterApi>,
     Path(name): Path,
@@ -301,7 +301,7 @@ impl Collector {
         let (mut sources, mut failures) = (Vec::new(), Vec::new());
         for (node, list) in nodes.iter().map(|node| node.id).zip(lists) {
             let source = |RetainedLog { task, service, slot }| {
-                let context = format!("{},mesh.task.slot={slot}", context(node, service, task));
+                let context = format!("{},slot={slot}", context(node, service, task));
                 Source {
                     task,
                     node,

@@ -8,10 +8,7 @@ use futures_util::stream::{self, BoxStream};
 use mesh_api::mesh::Flow;
 use mesh_convert::time_text;
 use mesh_core::time::Timestamp;
-use mesh_dataplane::{
-    Dataplane, DataplaneError, FlowRecord, HistoryGap, HistoryQuery, LiveFlow, monotonic_now,
-};
-use mesh_rpc::clock::now;
+use mesh_dataplane::{Dataplane, DataplaneError, FlowRecord, HistoryGap, HistoryQuery, LiveFlow};
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::time::{Instant, sleep_until};
 
@@ -29,29 +26,31 @@ pub(super) const PERIOD: Duration = Duration::from_secs(1);
 /// This function blocks, so it must not run on a tokio worker thread.
 pub fn list(dataplane: &Dataplane, query: &FlowQuery) -> Result<Vec<Flow>, DataplaneError> {
     let (limit, wanted) = (query.limit, |flow: &LiveFlow| query.wants_flow(flow));
+    let boot = view::boot_time();
     let found = match query.mode {
         FlowMode::Past { since, until } => {
+            let monotonic = |time: Timestamp| time.0.saturating_sub(boot.0);
             let period = monotonic(since)..=until.map_or(u64::MAX, monotonic);
             let (successes, failures) = (query.wants_successes(), query.wants_failures());
             let selected = HistoryQuery { period, successes, failures, limit };
             let (records, gaps) = dataplane.past_flows(&selected, |record| query.wants_event(record))?;
-            let warnings = gaps.into_iter().map(|gap| warning(describe(gap, limit)));
-            return Ok(records.into_iter().map(view::flow_event).chain(warnings).collect());
+            let warnings = gaps.into_iter().map(|gap| warning(describe(gap, limit, boot)));
+            return Ok(records
+                .into_iter()
+                .map(|record| view::flow_event(record, boot))
+                .chain(warnings)
+                .collect());
         }
         FlowMode::Tracked { rtt: true } => dataplane.flows_with_sockets(limit + 1, wanted)?,
         FlowMode::Tracked { rtt: false } | FlowMode::Follow => dataplane.flows_where(limit + 1, wanted)?,
     };
-    let more = (found.len() > limit).then(|| warning(describe(HistoryGap::Truncated, limit)));
+    let more = (found.len() > limit).then(|| warning(describe(HistoryGap::Truncated, limit, boot)));
     Ok(found.into_iter().take(limit).map(view::live_flow).chain(more).collect())
 }
 
-/// Converts a wall-clock time to `CLOCK_MONOTONIC` nanoseconds. A time before the boot becomes 0.
-fn monotonic(time: Timestamp) -> u64 {
-    monotonic_now().saturating_add(time.0).saturating_sub(now().0)
-}
-
-fn describe(gap: HistoryGap, limit: usize) -> String {
-    let time = |at| time_text(Timestamp(view::wall_clock(at).0.next_multiple_of(1_000_000_000)));
+/// Returns the warning for `gap`. Its time is rounded up to a whole second.
+fn describe(gap: HistoryGap, limit: usize, boot: Timestamp) -> String {
+    let time = |at| time_text(Timestamp(boot.0.saturating_add(at).next_multiple_of(1_000_000_000)));
     match gap {
         HistoryGap::Started(at) => {
             format!("the history begins at {}, when meshd started or joined", time(at))
@@ -82,7 +81,7 @@ pub async fn follow(dataplane: &Arc<Dataplane>, query: FlowQuery) -> BoxStream<'
     let items =
         stream::unfold(follower, |mut follower| async move { Some((follower.next().await?, follower)) });
     let show = |item| match item {
-        FollowerItem::Event(record) => view::flow_event(record),
+        FollowerItem::Event(record) => view::flow_event(record, view::boot_time()),
         FollowerItem::Lost(count) => {
             warning(format!("{count} flow events were dropped because they arrived too fast"))
         }
