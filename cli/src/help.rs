@@ -11,7 +11,20 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Traffic Commands", &["route", "certificate", "policy", "vip", "port-forward"]),
     (
         "Troubleshooting Commands",
-        &["doctor", "explain", "map", "dashboard", "flow", "dns", "capture", "debug", "events", "inspect"],
+        &[
+            "status",
+            "doctor",
+            "notify",
+            "explain",
+            "map",
+            "dashboard",
+            "flow",
+            "dns",
+            "capture",
+            "debug",
+            "events",
+            "inspect",
+        ],
     ),
     (
         "Container Commands",

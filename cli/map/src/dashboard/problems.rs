@@ -74,8 +74,8 @@ pub fn list(problems: &[&Problem], edges: &[MapEdge]) -> Markup {
         html! { li.problem data-kind=(problem.kind) {
             (badge(tone(problem.severity), &problem.severity.to_string()))
             div {
-                (link(&problem.subject, edges)) " " (problem.cause)
-                @if problem.severity > Severity::Advice { " " (age(&problem.since)) }
+                (link(&problem.subject, edges)) ": " (problem.cause)
+                @if problem.severity > Severity::Advice { " " span.detail { "first seen " } (age(&problem.since)) }
                 @if !problem.detail.is_empty() { div.detail { (problem.detail) } }
                 div.consequences { (abridged(&Vec::from_iter(&problem.consequences), consequence)) }
                 @if !problem.next.is_empty() { div.detail { "Next: " code { (problem.next) } } }

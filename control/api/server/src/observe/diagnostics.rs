@@ -12,20 +12,21 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 use futures_util::{StreamExt, stream};
 use mesh_api::mesh::PeerPath;
-use mesh_api::status::{NodePaths, Problem, ProblemKind, Severity, Status};
+use mesh_api::status::{NodePaths, Problem, ProblemKind, Severity, Status, SubjectKind};
 use mesh_core::object::{Monitoring, Node, NodeState};
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
+use mesh_manager::node_clients::NodeClient;
 use mesh_problems::{Facts, NodeReport, edges, forecast, summary};
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::proto::DiagnosticsRequest;
-use tokio::time::timeout;
 
 use super::ObserveApi;
+use super::gateway_ports::{self, GatewayPort, PortState};
 use super::paths::Directory;
 use crate::cluster::LocalState;
-use crate::cluster::nodes::NodeError;
+use crate::cluster::nodes::{NodeError, query};
 use crate::error::ApiError;
 use crate::http::owner::Owner;
 use crate::http::shares::Shares;
@@ -98,20 +99,11 @@ fn skew(theirs: Timestamp, sent: Timestamp, received: Timestamp) -> Option<Probl
 }
 
 async fn fetch(api: &ObserveApi, store: &Store, node: &Node, depth: Depth) -> Result<NodeReport, NodeError> {
-    let (limit, sent) = (depth.timeout(), now());
-    let mut client =
-        api.cluster.node_client(store, node.id, 2 * limit)?.max_decoding_message_size(REPORT_MAX);
-    let response =
-        timeout(limit, client.diagnostics(DiagnosticsRequest { is_passive: depth == Depth::Passive })).await;
-    let response = response.map_err(|_| NodeError::TimedOut { limit })?.map_err(|status| {
-        if api.cluster.node_clients().is_some_and(|it| it.is_connected(node.id)) {
-            NodeError::Call(status)
-        } else {
-            NodeError::NotConnected
-        }
-    })?;
-    let mut report: NodeReport =
-        serde_json::from_slice(&response.get_ref().json).map_err(|_| NodeError::InvalidResponse)?;
+    let (request, sent) = (DiagnosticsRequest { is_passive: depth == Depth::Passive }, now());
+    let send = |client: NodeClient| async move {
+        client.max_decoding_message_size(REPORT_MAX).diagnostics(request).await
+    };
+    let mut report: NodeReport = query(&*api.cluster, store, node.id, depth.timeout(), send).await?;
     report.problems.splice(..0, skew(report.clock, sent, now()));
     name_peers(store, node, &mut report.paths);
     Ok(report)
@@ -199,7 +191,20 @@ fn all_paths(Facts { store, reports, .. }: &Facts) -> Vec<NodePaths> {
 
 async fn check_cluster(api: &ObserveApi, headers: &HeaderMap, depth: Depth) -> Result<Status, ApiError> {
     let _permit = CHECKS.take(&Owner::of(headers)).await;
-    status(api, gather(api, depth).await?, depth).await
+    let mut facts = gather(api, depth).await?;
+    if depth == Depth::Active && facts.store.has_gateway() {
+        let ports = gateway_ports::check(&*api.cluster, &facts.store).await;
+        facts.observed.extend(ports.into_iter().filter_map(|it| blocked_port(&facts.store, it)));
+    }
+    status(api, facts, depth).await
+}
+
+fn blocked_port(store: &Store, GatewayPort { node, port, state }: GatewayPort) -> Option<Problem> {
+    let PortState::Blocked(reason) = state else { return None };
+    let cause = format!("a firewall may block the gateway's port {port}: {reason}");
+    let next = format!("allow {port}/tcp in the node's firewall, which only published ports bypass");
+    let problem = Problem::new(ProblemKind::Gateway, Severity::Warning, cause, next);
+    Some(problem.of(SubjectKind::Node.named(store.hostname(node))))
 }
 
 /// Checks this node. A manager without a leader adds what its copy of the cluster state shows.

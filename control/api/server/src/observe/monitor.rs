@@ -95,7 +95,8 @@ pub(crate) async fn run(api: ObserveApi) {
     tokio::join!(
         keep_checking(&api, &checked),
         keep_notifying(&api, checked.subscribe()),
-        keep_beating(&api, checked.subscribe())
+        keep_beating(&api, checked.subscribe()),
+        keep_probing(&api, checked.subscribe())
     );
 }
 
@@ -190,5 +191,19 @@ async fn keep_beating(api: &ObserveApi, mut checked: watch::Receiver<()>) {
         {
             due = Instant::now() + HEARTBEAT_PAUSE;
         }
+    }
+}
+
+/// Has the nodes test their paths when requests begin to fail without a known cause. They do so only once a minute
+/// otherwise, so a broken network would be reported as a failing service first. The next check sees the results.
+async fn keep_probing(api: &ObserveApi, mut checked: watch::Receiver<()>) {
+    let mut was_failing = false;
+    while checked.changed().await.is_ok() {
+        let problems = api.backend.monitor().last_check().map(|it| it.problems).unwrap_or_default();
+        let is_failing = problems.iter().any(|it| it.kind == ProblemKind::RequestsFailing);
+        if is_failing && !was_failing {
+            drop(diagnostics::gather(api, Depth::Active).await);
+        }
+        was_failing = is_failing;
     }
 }

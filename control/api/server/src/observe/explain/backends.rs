@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use futures_util::future::join_all;
-use mesh_api::mesh::{Diagnostics, PathRoute, PeerPath};
+use mesh_api::mesh::{PathRoute, PeerPath};
 use mesh_api::policy::{CheckStatus, ConnectionCheck};
 use mesh_core::id::NetworkId;
 use mesh_core::label::ATTACHMENT;
@@ -17,6 +17,7 @@ use mesh_dataplane::desired::TASK_CLIENT;
 use mesh_dataplane::policy::{Connection, Counterpart, Verdict};
 use mesh_manager::node_clients::NodeClient;
 use mesh_policy::Label;
+use mesh_problems::NodeReport;
 use mesh_rpc::proto::{CheckConnectionRequest, DiagnosticsRequest};
 
 use super::history::Path;
@@ -179,8 +180,9 @@ impl<'a> Explainer<'a> {
         if backends.iter().all(|backend| backend.task.node == Some(from)) {
             return vec![passed("path", format!("all backends run on {here}")); backends.len()];
         }
-        let send = |mut client: NodeClient| async move { client.diagnostics(DiagnosticsRequest {}).await };
-        let mut report: Diagnostics = match query(&*self.api.cluster, store, from, TEST_TIMEOUT, send).await {
+        let send =
+            |mut client: NodeClient| async move { client.diagnostics(DiagnosticsRequest::default()).await };
+        let mut report: NodeReport = match query(&*self.api.cluster, store, from, TEST_TIMEOUT, send).await {
             Ok(report) => report,
             Err(error) => return vec![unchecked("path", self.cannot_query(from, &error)); backends.len()],
         };
