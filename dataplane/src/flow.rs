@@ -128,8 +128,8 @@ pub struct FlowPath {
 
 impl FlowPath {
     /// Replaces the request proxy's aliases, and fills in the names of the client `opener` and the server `target`.
-    /// `endpoint` looks up an endpoint by its ID, and `translated` is the flow as its target receives it. Returns `None`
-    /// for a packet from the proxy whose caller is unknown.
+    /// `endpoint` looks up an endpoint by its ID, and `translated` is the flow as its target receives it.
+    /// Returns `None` for a packet from the proxy whose caller is unknown.
     fn with_endpoints<'a>(
         mut self,
         endpoint: impl Fn(EndpointId) -> Option<&'a Endpoint>,

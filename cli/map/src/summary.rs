@@ -58,7 +58,8 @@ impl Health {
 }
 
 /// The note for an edge for which [`has_only_status_codes`] returns `true`.
-pub const STATUS_CODES_NOTE: &str = "The success rate of unproxied requests covers only status codes. A 200 that is cut short counts as a success.";
+pub const STATUS_CODES_NOTE: &str = "The success rate of unproxied requests covers only status codes. \
+                                     A 200 that is cut short counts as a success.";
 
 /// Returns whether an edge's success rate includes requests that no proxy has handled. The eBPF programs see only the
 /// status line of their responses.

@@ -63,9 +63,13 @@ async fn container_inspect_continues_after_missing_container() {
 /// print.
 #[tokio::test]
 async fn logs_and_ps_show_the_same_names_for_job_tasks() {
-    let details = "com.docker.swarm.node.id=n1id,com.docker.swarm.task.id=t1";
-    let line = format!("2026-01-01T00:00:00Z {details} done\n");
-    let frame = String::from_utf8(encode(FrameKind::Stdout, line.as_bytes())).unwrap();
+    let frame = |task| {
+        let details = "com.docker.swarm.node.id=n1id,com.docker.swarm.service.id=s1,com.docker.swarm.task.id";
+        let line = format!("2026-01-01T00:00:00Z {details}={task} done\n");
+        String::from_utf8(encode(FrameKind::Stdout, line.as_bytes())).unwrap()
+    };
+    // The task `t0` is no longer in the task history.
+    let frame = frame("t0,slot=2") + &frame("t1");
     let task = r#"{"ID":"t1","Name":"job.1.t1","ServiceID":"s1","NodeID":"n1id"}"#;
     let service = r#"{"ID":"s1","Spec":{"Name":"job"}}"#;
     let daemon = FakeDaemon::new(&[
@@ -77,7 +81,10 @@ async fn logs_and_ps_show_the_same_names_for_job_tasks() {
         ("GET /tasks", 200, &format!("[{task}]")),
         ("GET /nodes", 200, r#"[{"ID":"n1id","Description":{"Hostname":"n1"}}]"#),
     ]);
-    assert_eq!(daemon.meshctl(&["service", "logs", "job"]).await, "job.1.t1@n1    | done\n");
+    assert_eq!(
+        daemon.meshctl(&["service", "logs", "job"]).await,
+        "job.2.t0@n1    | done\njob.1.t1@n1    | done\n"
+    );
     assert_eq!(daemon.meshctl(&["service", "ps", "--format", "{{.Name}}", "job"]).await, "job.1\n");
 }
 
