@@ -27,7 +27,7 @@ pub struct Listener {
     pub uid: u32,
     /// Inode of the socket, which [`sockets_of`] can match to a process.
     pub inode: u64,
-    /// Whether a TCP socket's listen queue is full, so that the kernel drops new connections. Only `sock_diag` reports it.
+    /// Whether a TCP socket's listen queue is full, so that it drops new connections. Only `sock_diag` reports it.
     pub is_full: bool,
 }
 
