@@ -33,7 +33,8 @@ const FAULTS_OF_MACHINES: [Fault; 8] = [
      "meshctl lab exec client -- nft 'table ip f { chain i { type filter hook input priority 0; tcp dport 9000 reject with tcp reset; }; }'",
      "edge shop_worker -> 192.0.2.200:9000", "requests-failing", "meshctl lab exec client -- nft delete table ip f"),
     ("gateway",
-     "meshctl service update -q --publish-add shop.example.com:80/http shop_proxy; meshctl swarm update --gateway-constraint node.labels.edge==yes",
+     "meshctl service update -q --publish-add shop.example.com:80/http shop_proxy; meshctl node update --label-add edge=yes n2
+      meshctl swarm update --gateway-constraint node.labels.edge==yes; meshctl node update --label-rm edge n2",
      "cluster", "route", "meshctl swarm update --gateway-constraint ''"),
     ("certificate",
      "meshctl swarm update --acme-email a@example.com --acme-directory https://192.0.2.200:1/
@@ -48,7 +49,7 @@ const FAULTS_OF_SERVICES: [Fault; 9] = [
     ("table", "meshctl exec shop_db.1 psql -U postgres -c 'ALTER TABLE orders RENAME TO old'",
      "service shop_app", "requests-failing", "meshctl exec shop_db.1 psql -U postgres -c 'ALTER TABLE old RENAME TO orders'"),
     ("policy", "meshctl service update -q --allow-from-add web shop_orders",
-     "edge shop_app -> shop_orders:50051", "connections-denied", REDEPLOY),
+     "edge shop_app -> shop_orders:50051", "connections-denied", "meshctl service update -q --confirm-opening --label-rm mesh.allow shop_orders"),
     ("image", "meshctl service update -d --no-resolve-image --image 192.0.2.200:1/missing shop_web", "service shop_web", "rollout", REDEPLOY),
     ("release", "meshctl service update -d --update-failure-action rollback --args false shop_app", "service shop_app", "rollout", REDEPLOY),
     ("memory", "meshctl service update -d --reserve-memory 1000G shop_orders", "service shop_orders", "rollout", REDEPLOY),

@@ -11,8 +11,7 @@ use mesh_core::store::Store;
 
 use crate::{Facts, nodes, replicas, services};
 
-const NEXT: &str =
-    "see docs/operations/high-availability.md, and back up the volumes with `meshctl volume backup`";
+const NEXT: &str = "see docs/operations/high-availability.md";
 
 /// Returns one piece of advice for each node whose loss would have a lasting effect, with the effects as its
 /// consequences. The advice for a cluster of one node has none.
@@ -33,8 +32,10 @@ pub fn node_losses(facts: &Facts, entropy: &mut dyn Entropy) -> Vec<Problem> {
     }
     let advice = |node: &Node| {
         let consequences = effects(facts, node, entropy);
+        let has_data = consequences.iter().any(|it| it.subject.kind == SubjectKind::Volume);
+        let next = if has_data { "meshctl volume backup VOLUME FILE" } else { NEXT };
         let problem =
-            Problem::new(Kind::NodeLoss, Advice, "if this node is lost", NEXT).of(nodes::subject(node));
+            Problem::new(Kind::NodeLoss, Advice, "if this node is lost", next).of(nodes::subject(node));
         (!consequences.is_empty()).then_some(Problem { consequences, ..problem })
     };
     up.into_iter().filter_map(advice).collect()

@@ -151,7 +151,7 @@ fn text(problem: &Problem) -> String {
     let mut text = problem.to_string();
     // Writing to a `String` cannot fail.
     for consequence in problem.consequences.iter().take(CONSEQUENCES_MAX) {
-        let _ = write!(text, "\n- {:.200}", consequence.to_string());
+        let _ = write!(text, "\n- {:.250}", consequence.to_string());
     }
     if let Some(more @ 1..) = problem.consequences.len().checked_sub(CONSEQUENCES_MAX) {
         let _ = write!(text, "\n- and {more} more");

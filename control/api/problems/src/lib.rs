@@ -53,6 +53,8 @@ pub struct NodeReport {
     /// The node's own problems. Their subjects are ignored.
     pub problems: Vec<Problem>,
     pub paths: Vec<PeerPath>,
+    /// Whether the node has just tested the paths. Otherwise they are the results of its periodic tests.
+    pub has_probed: bool,
     pub edges: Vec<EdgeOutcomes>,
 }
 

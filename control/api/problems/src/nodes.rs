@@ -1,6 +1,7 @@
 //! Finds the problems of nodes, of the managers' quorum and of the network between nodes.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use mesh_api::mesh::{PathRoute, PeerPath};
 use mesh_api::status::Severity::{Advice, Critical, Warning};
@@ -17,6 +18,8 @@ use crate::{Facts, NodeReport};
 
 /// Maximum number of problems that one node can report.
 const REPORTED_MAX: usize = 128;
+/// Time within which the faulty paths of a node that has joined or returned are tested again.
+const RETEST_TIME: Duration = Duration::from_secs(12);
 
 pub fn subject(node: &Node) -> Subject {
     SubjectKind::Node.named(&node.description.hostname)
@@ -29,16 +32,20 @@ pub fn members(store: &Store) -> impl Iterator<Item = &Node> {
 
 pub fn find(facts: &Facts) -> Vec<Finding> {
     let (mut found, mut paths) = (Vec::new(), Vec::new());
-    let is_up = |id: &str| {
-        let peer = id.parse().ok().and_then(|id| facts.store.node(id));
-        peer.is_some_and(|peer| peer.status.state != NodeState::Down)
-    };
     for node in members(&facts.store) {
         let (name, report) = (node.description.hostname.as_str(), facts.reports.get(&node.id));
         found.extend(liveness(node, report).map(|it| Finding::cause(it.of(subject(node)))));
         if let Some(Ok(report)) = report {
             found.extend(reported(name, report));
-            paths.extend(report.paths.iter().filter(|it| is_up(&it.peer_id)).map(|path| (name, path)));
+            let is_settled =
+                |it: &Node| report.has_probed || facts.now.since(it.meta.updated_at) > RETEST_TIME;
+            let is_current = |path: &&PeerPath| {
+                let peer = path.peer_id.parse().ok().and_then(|id| facts.store.node(id));
+                peer.is_some_and(|it| {
+                    it.status.state != NodeState::Down && is_settled(it) && is_settled(node)
+                })
+            };
+            paths.extend(report.paths.iter().filter(is_current).map(|path| (name, path)));
         }
         if node.status.state != NodeState::Down {
             found
@@ -104,8 +111,7 @@ pub fn path_faults<'a>(paths: impl Iterator<Item = (&'a str, &'a PeerPath)>) -> 
         let to = path.peer_name();
         let blamed = std::cmp::max_by_key(*from, to, |name| (counts[name], *name));
         let cause = format!("{from} to {}: {}", path.describe_peer(), path.problems.join("; "));
-        let severity = if path.route == PathRoute::Unreachable { Critical } else { Warning };
-        let problem = Problem::new(Kind::NetworkPath, severity, cause, "meshctl doctor --paths");
+        let problem = Problem::new(Kind::NetworkPath, Warning, cause, "meshctl doctor --paths");
         Finding::cause(problem.of(SubjectKind::Node.named(blamed)))
     };
     faulty.iter().map(finding).collect()

@@ -14,6 +14,8 @@ use crate::nodes;
 
 /// Time that a task may take to become ready, in addition to its start period. It includes the download of the image.
 const STARTUP_MAX: Duration = Duration::from_mins(5);
+/// Time for which a new task may wait for a node, as it does while the leader places its new volumes.
+const PLACEMENT_MAX: Duration = Duration::from_secs(2);
 /// Number of failures of one replica that make a crash loop.
 const LOOP_FAILURES: usize = 3;
 /// Maximum time from the first to the last of those failures.
@@ -79,7 +81,11 @@ pub fn describe(store: &Store, task: &Task) -> Trouble {
     let (name, text) = (name(store, task), error_text(task, store));
     let image = task.spec.container.image.split('@').next().unwrap_or_default();
     let is_foreign = !text.is_empty() && text == task.status.err;
+    let blocked =
+        store.task_obstacle(task).filter(|(_, it)| it.name().is_some() && !task.status.state.is_final());
     let (cause, detail) = match task.status.cause {
+        // The volume's own problem has the reason.
+        _ if let Some((volume, _)) = blocked => (format!("{name} waits for volume {volume}"), String::new()),
         _ if task.is_failing() && !store.is_held_back(task) => {
             (format!("{name} fails its health check"), text)
         }
@@ -91,7 +97,7 @@ pub fn describe(store: &Store, task: &Task) -> Trouble {
         _ if text.is_empty() => (format!("{name} is {}", task.status.state), text),
         _ => (format!("{name}: {}", text.strip_prefix("task: ").unwrap_or(&text)), String::new()),
     };
-    let volume = store.task_obstacle(task).map(|(volume, _)| SubjectKind::Volume.named(volume));
+    let volume = blocked.map(|(volume, _)| SubjectKind::Volume.named(volume));
     let pinned = store.directory_pin(task).and_then(|pin| store.node(pin.node));
     let awaited = store.down_node(task).or(store.possible_twin_node(task)).or(pinned);
     let awaited = awaited.filter(|node| node.status.state != NodeState::Ready).map(AsRef::as_ref);
@@ -145,8 +151,9 @@ impl<'a> Replica<'a> {
         let store = self.store;
         // The ports and resources of a task that is stopping are about to become free.
         let is_vacating = self.tasks.iter().any(|task| store.is_stopping(task));
+        let is_overdue = |task: &Task| now.since(task.meta.created_at) > PLACEMENT_MAX && !is_vacating;
         let is_stuck = |task: &&Task| {
-            (task.status.has_error() && task.status.state < TaskState::Starting && !is_vacating)
+            (task.status.has_error() && task.status.state < TaskState::Starting && is_overdue(task))
                 || task.is_failing()
                 || store.down_node(task).is_some()
                 || store.is_held_back(task)

@@ -114,7 +114,9 @@ fn firewall_of_one_node_is_one_problem() {
             ..PeerPath::default()
         });
     }
-    assert_eq!(outline(&list(&facts)), [format!("critical node n2 network-path{}", " > node n2".repeat(5))]);
+    assert_eq!(outline(&list(&facts)), [""; 0], "the nodes have only just joined");
+    facts.now = facts.now + seconds(20);
+    assert_eq!(outline(&list(&facts)), [format!("warning node n2 network-path{}", " > node n2".repeat(5))]);
 }
 
 #[test]

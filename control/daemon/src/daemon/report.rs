@@ -77,7 +77,7 @@ impl Daemon {
         }
         problems.extend(limits::recent().iter().chain(dns_limited.iter().flatten()).map(limit_problem));
         let paths = paths::describe(stage, &dataplane.paths().borrow(), &sessions);
-        Ok(NodeReport { problems, paths, ..NodeReport::default() })
+        Ok(NodeReport { problems, paths, has_probed: depth == Depth::Active, ..NodeReport::default() })
     }
 
     /// Runs the active tests. The dataplane keeps the results of the path checks.

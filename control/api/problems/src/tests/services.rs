@@ -59,7 +59,9 @@ fn ordinary_changes_are_never_a_problem() {
 #[test]
 fn crash_loop_is_a_problem_between_crashes() {
     let mut cluster = with_bad_image(seconds(40), TaskState::Failed);
-    let id = start(&mut cluster, bad("web"));
+    let mut spec = bad("web");
+    spec.task.restart.delay = seconds(5);
+    let id = start(&mut cluster, spec);
     cluster.run_for(seconds(140));
     let [down, up] = ["critical", "warning"].map(|it| vec![format!("{it} service web service-unhealthy")]);
     assert_eq!(lists_during(&mut cluster, seconds(200)), [down, up].into());
