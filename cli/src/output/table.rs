@@ -77,7 +77,7 @@ pub fn fit(rows: impl IntoIterator<Item = Vec<String>>, width: usize) -> String 
         let cell = std::mem::take(&mut rows[row][column]);
         below[row] += &wrap(&format!("{}: {}", header[column], printable(&cell)), width);
     }
-    let mut columns = Vec::from_iter(header.iter().enumerate());
+    let mut columns: Vec<_> = header.iter().enumerate().collect();
     // The end of a task's name is cut last, because other commands accept the name.
     columns.sort_by_key(|(_, heading)| (*heading != "COMMAND", *heading != "IMAGE"));
     for (column, heading) in columns {

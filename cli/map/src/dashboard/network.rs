@@ -61,7 +61,7 @@ pub async fn flows(daemon: &Daemon, query: &Query) -> Result<Markup, String> {
         (flow.state == "closing", std::cmp::Reverse(flow.time.parse::<Timestamp>().ok()))
     });
     Ok(html! {
-        div { (widgets::warnings(&Vec::from_iter(warnings.into_iter().map(|it| it.warning)))) }
+        div { (widgets::warnings(&warnings.into_iter().map(|it| it.warning).collect::<Vec<_>>())) }
         @if flows.is_empty() { (empty("No flow matches.")) } @else { (flow_table(&flows)) }
     })
 }

@@ -216,7 +216,7 @@ pub(crate) fn find(facts: &Facts, findings: &mut Vec<Finding>) {
     for it in merged(facts) {
         let denied = it.is_failing(|it| it.denied).then(|| it.denied());
         let failing = it.is_failing(Outcomes::failed).then(|| it.failing(&facts.store));
-        let found = Vec::from_iter(denied.into_iter().chain(failing));
+        let found: Vec<_> = denied.into_iter().chain(failing).collect();
         let [caller, target] =
             [&it.edge.caller, &it.edge.target].map(|it| Some(SubjectKind::Service.named(it.service()?)));
         if let Some(own) = caller.map(|caller| calls.entry(caller).or_default()) {

@@ -64,7 +64,7 @@ pub fn group(mut findings: Vec<Finding>) -> Vec<Problem> {
             root.consequences.push(sanitized(finding.problem));
         }
     }
-    let mut problems = Vec::from_iter(groups.into_values());
+    let mut problems: Vec<_> = groups.into_values().collect();
     problems.sort_by_key(|it| Reverse(it.severity));
     problems
 }
@@ -75,7 +75,7 @@ fn roots(findings: &[Finding]) -> Vec<usize> {
     for (index, finding) in findings.iter().enumerate().filter(|(_, it)| it.explains_others) {
         explainers.entry(&finding.problem.subject).or_insert(index);
     }
-    let mut parents = Vec::from_iter(0..findings.len());
+    let mut parents: Vec<_> = (0..findings.len()).collect();
     let root = |parents: &[usize], mut index: usize| {
         while parents[index] != index {
             index = parents[index];

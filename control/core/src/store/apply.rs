@@ -199,13 +199,13 @@ impl Store {
                 let id = old.as_ref().or(new.as_ref()).map(|service| service.id);
                 self.index_service(old.as_deref(), new.as_deref());
                 swap(&mut self.services, old, new, |service| service.id);
-                id.into_iter().for_each(|id| self.index_removed_service(id));
+                self.index_removed_service(id);
             }
             Change::Task(Delta { old, new }) => {
                 let service = old.as_ref().xor(new.as_ref()).map(|task| task.service);
                 self.index_task(old.as_deref(), new.as_deref());
                 swap(&mut self.tasks, old, new, |task| task.id);
-                service.into_iter().for_each(|id| self.index_removed_service(id));
+                self.index_removed_service(service);
             }
             Change::VolumeSet(Delta { old, new }) => {
                 self.index_volume_set(old.as_deref(), new.as_deref());

@@ -83,7 +83,8 @@ impl Store {
     }
 
     /// Records whether the service `id` has been removed but still has tasks.
-    pub(super) fn index_removed_service(&mut self, id: ServiceId) {
+    pub(super) fn index_removed_service(&mut self, id: Option<ServiceId>) {
+        let Some(id) = id else { return };
         if self.service(id).is_none() && self.service_tasks(id).next().is_some() {
             self.removed_services.insert(id);
         } else {

@@ -99,12 +99,12 @@ fn skew(theirs: Timestamp, sent: Timestamp, received: Timestamp) -> Option<Probl
 }
 
 async fn fetch(api: &ObserveApi, store: &Store, node: &Node, depth: Depth) -> Result<NodeReport, NodeError> {
-    let (request, sent) = (DiagnosticsRequest { is_passive: depth == Depth::Passive }, now());
+    let (request, begun) = (DiagnosticsRequest { is_passive: depth == Depth::Passive }, now());
     let send = |client: NodeClient| async move {
         client.max_decoding_message_size(REPORT_MAX).diagnostics(request).await
     };
     let mut report: NodeReport = query(&*api.cluster, store, node.id, depth.timeout(), send).await?;
-    report.problems.splice(..0, skew(report.clock, sent, now()));
+    report.problems.splice(..0, skew(report.clock, begun, now()));
     name_peers(store, node, &mut report.paths);
     Ok(report)
 }

@@ -259,12 +259,11 @@ impl Explainer<'_> {
             self.pass("dns", format!("/etc/hosts of {} maps {host} to {address}", source.name));
             return Ok(vec![address]);
         }
-        let (node, container, name) = match source.task.zip(source.node()) {
-            Some((task, node)) => (node, task.id.to_string(), host.to_owned()),
-            None => {
-                let (node, name) = target::lookup_without_task(store, source, host)?;
-                (node.unwrap_or(self.leader), String::new(), name)
-            }
+        let (node, container, name) = if let Some((task, node)) = source.task.zip(source.node()) {
+            (node, task.id.to_string(), host.to_owned())
+        } else {
+            let (node, name) = target::lookup_without_task(store, source, host)?;
+            (node.unwrap_or(self.leader), String::new(), name)
         };
         let request = ResolveRequest { container, name, record_type: "A".to_owned() };
         let send = |mut client: NodeClient| async move { client.resolve(request).await };

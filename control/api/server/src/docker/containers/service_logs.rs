@@ -313,7 +313,7 @@ impl Collector {
             };
             match list {
                 Ok(logs) => {
-                    sources.extend(logs.into_iter().filter(|log| store.task(log.task).is_none()).map(source))
+                    sources.extend(logs.into_iter().filter(|log| store.task(log.task).is_none()).map(source));
                 }
                 Err(error) => failures.push(Failure { host: store.hostname(node), error }),
             }

@@ -264,7 +264,7 @@ fn combine<T>(
             status => (status, None),
         };
         let parts = details.into_iter().take(DETAILS_MAX).chain(more).chain(effect.map(str::to_owned));
-        ConnectionCheck { status, detail: Vec::from_iter(parts).join("; "), ..first }
+        ConnectionCheck { status, detail: parts.collect::<Vec<_>>().join("; "), ..first }
     };
     Ok(groups.into_values().map(merge).collect())
 }
@@ -376,7 +376,7 @@ mod tests {
     #[test]
     fn step_fails_only_if_no_backend_is_left() {
         let combined = |statuses: &[CheckStatus], is_proxied| {
-            let mut backends = Vec::from_iter(0..statuses.len());
+            let mut backends = (0..statuses.len()).collect::<Vec<_>>();
             let findings =
                 statuses.iter().map(|status| finding(*status, "path", String::new(), "")).collect();
             let checks = combine(&mut backends, findings, is_proxied).unwrap_or_else(|last| vec![last]);
