@@ -271,7 +271,7 @@ fn explain_agrees_with_connections_under_random_options_and_faults() {
 /// Asserts that `explain` exits with `code`, and prints each of `expected`, ignoring the amount of whitespace.
 #[track_caller]
 fn expect(lab: &Lab, arguments: &str, code: i32, expected: &[&str]) {
-    let output = lab.ctl(&Vec::from_iter(["explain"].into_iter().chain(arguments.split(' '))));
+    let output = lab.ctl(&["explain"].into_iter().chain(arguments.split(' ')).collect::<Vec<_>>());
     let text = output.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(
         output.code == code && expected.iter().all(|part| text.contains(part)),

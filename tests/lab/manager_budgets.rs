@@ -362,9 +362,9 @@ fn owners_at_manager_limits_do_not_disturb_shop() {
         for name in bob eve; do meshctl user add $name --role viewer; done
         meshctl network create -d overlay --attachable --subnet 10.77.0.0/28 small
         meshctl network create -d overlay --attachable --subnet 10.78.0.0/16 large
-        meshctl service create -q --name probe --replicas 0 --network small --constraint node.hostname==n2 mesh/whoami:1
-        meshctl doctor";
+        meshctl service create -q --name probe --replicas 0 --network small --constraint node.hostname==n2 mesh/whoami:1";
     lab.shell(&users, setup).ok();
+    lab.wait("doctor to find no problem", || (lab.ctl(&["doctor"]).code == 0).then_some(()));
     let world = World { lab, rogue: Rogue::take_over(lab), users };
     lab.must(&format!("node update --availability active n{NODE}"));
     let loads = shop.under_load(|| {

@@ -35,7 +35,7 @@ const FAULTS_OF_MACHINES: [Fault; 8] = [
     ("gateway",
      "meshctl service update -q --publish-add shop.example.com:80/http shop_proxy; meshctl node update --label-add edge=yes n2
       meshctl swarm update --gateway-constraint node.labels.edge==yes; meshctl node update --label-rm edge n2",
-     "cluster", "route", "meshctl swarm update --gateway-constraint ''"),
+     "cluster", "route", "meshctl swarm update --gateway-constraint ''; meshctl service update -q --publish-rm shop.example.com/http shop_proxy"),
     ("certificate",
      "meshctl swarm update --acme-email a@example.com --acme-directory https://192.0.2.200:1/
       meshctl service create -q --name site -p shop.test:80/https mesh/whoami:1",

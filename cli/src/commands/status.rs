@@ -14,7 +14,7 @@ use crate::output::{Output, table};
 /// Arguments of `meshctl status`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The exit status is 1 if something is broken. Advice does not count. `meshctl doctor` adds active \
+    after_help = "The exit status is 1 if something is broken, or if the node is a worker, which cannot check the cluster. Advice does not count. `meshctl doctor` adds active \
          tests.\n\nExamples:\n  meshctl status\n  meshctl status --format '{{range .Problems}}{{.Kind}} {{end}}'"
 )]
 pub struct StatusArgs {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mesh_api::status::Severity::{Advice, Critical, Warning};
 use mesh_api::status::{Problem, ProblemKind as Kind, Subject, SubjectKind};
+use mesh_core::route::Scheme;
 use mesh_core::spec::ServiceMode;
 use mesh_core::store::Store;
 use mesh_traffic::{Edge, EdgeReport, History, MINUTE_SECS, Party};
@@ -12,8 +13,13 @@ use serde::{Deserialize, Serialize};
 use crate::finding::Finding;
 use crate::{Facts, nodes};
 
-/// Length of the period that shows whether an edge is still failing, in seconds.
+/// Lengths of the two shorter periods, in seconds. With the minute, they show whether the failures continue.
 const RECENT_SECS: u64 = 10;
+const HALF_SECS: u64 = 30;
+/// Maximum number of failing or denied edges of one caller that become findings. A port scan has thousands.
+const CALLER_EDGES_MAX: usize = 5;
+/// The source address that stands for an outside client in `meshctl explain`. RFC 5737 reserves it for documentation.
+const EXAMPLE_CLIENT: &str = "203.0.113.7";
 /// Minimum number of failures within a minute. Fewer occur whenever a pool finds that its connections are closed.
 const FAILURES_MIN: u64 = 3;
 /// An edge is failing if at least one in this many attempts fails.
@@ -27,7 +33,9 @@ pub struct EdgeOutcomes {
     pub is_http: bool,
     /// The attempts of the last minute.
     pub minute: Outcomes,
-    /// The attempts of the last [`RECENT_SECS`].
+    /// The attempts of the last 30 seconds.
+    pub half: Outcomes,
+    /// The attempts of the last 10 seconds.
     pub recent: Outcomes,
 }
 
@@ -45,9 +53,11 @@ pub struct Outcomes {
 /// Returns the outcomes of each edge in `history` that had traffic in the minute before `now`, in Unix seconds.
 pub fn outcomes(history: &History, now: u64) -> Vec<EdgeOutcomes> {
     let period = |seconds| history.report(now, Some(seconds), |_| true).edges.into_iter();
-    let recent: BTreeMap<_, _> = period(RECENT_SECS).map(|it| (it.edge.clone(), Outcomes::of(&it))).collect();
+    let [recent, half]: [BTreeMap<_, _>; 2] = [RECENT_SECS, HALF_SECS]
+        .map(|seconds| period(seconds).map(|it| (it.edge.clone(), Outcomes::of(&it))).collect());
     let outcomes = |report: EdgeReport| EdgeOutcomes {
         minute: Outcomes::of(&report),
+        half: half.get(&report.edge).copied().unwrap_or_default(),
         recent: recent.get(&report.edge).copied().unwrap_or_default(),
         is_http: report.is_http,
         edge: report.edge,
@@ -63,11 +73,12 @@ impl Outcomes {
         let own = |count| if matches!(edge.caller, Party::Outside | Party::Route(_)) { 0 } else { count };
         // A client of a working server also gives up now and then, as with long polling.
         let abandoned = if responses == 0 { counts.abandoned } else { 0 };
+        let given_up = counts.aborted.saturating_add(abandoned);
         Self {
-            succeeded: if *is_http { responses } else { counts.opened },
+            succeeded: if *is_http { responses } else { counts.opened.saturating_sub(given_up) },
             server_errors,
             refused: counts.refused,
-            unanswered: own(counts.unanswered).saturating_add(counts.aborted).saturating_add(abandoned),
+            unanswered: own(counts.unanswered).saturating_add(given_up),
             denied: own(counts.denied),
         }
     }
@@ -90,12 +101,23 @@ impl Outcomes {
 }
 
 impl EdgeOutcomes {
-    /// Returns whether the attempts that `failed` counts are frequent and continue. With little traffic, they count as
-    /// continuing until an attempt succeeds.
+    /// Returns whether the attempts that `failed` counts are frequent and continue. If there are too few recent attempts
+    /// to judge by, the failures must be spread over the minute, so that one burst does not count for the whole of it.
     fn is_failing(&self, failed: fn(Outcomes) -> u64) -> bool {
-        let recent = failed(self.recent);
-        let continues = recent > 0 && recent.saturating_mul(FAILING_ONE_IN) >= self.recent.total();
-        failed(self.minute) >= FAILURES_MIN && (continues || self.minute.succeeded == 0)
+        let is_frequent =
+            |it: Outcomes| failed(it) > 0 && failed(it).saturating_mul(FAILING_ONE_IN) >= it.total();
+        let is_spread = failed(self.half) > 0 && failed(self.minute) > failed(self.half);
+        let is_sparse = self.recent.total() < FAILING_ONE_IN;
+        failed(self.minute) >= FAILURES_MIN
+            && (is_frequent(self.recent) || (is_sparse && is_spread && is_frequent(self.minute)))
+    }
+
+    /// Returns the service whose limit of findings the edge counts towards: its caller, or else its target.
+    fn owner(&self) -> (Option<String>, Option<String>) {
+        let [caller, target] =
+            [&self.edge.caller, &self.edge.target].map(|it| it.service().map(str::to_owned));
+        let target = target.filter(|_| caller.is_none());
+        (caller, target)
     }
 
     fn subject(&self) -> Subject {
@@ -103,7 +125,7 @@ impl EdgeOutcomes {
     }
 
     /// Returns the command that checks the edge's path step by step.
-    fn next_command(&self) -> String {
+    fn next_command(&self, store: &Store) -> String {
         let Edge { caller, target, port, udp } = &self.edge;
         match (caller, target.to_string().split(',').next()) {
             (Party::Service(caller), Some(name)) if *port == 0 => {
@@ -112,16 +134,25 @@ impl EdgeOutcomes {
             (Party::Service(caller), Some(host)) => {
                 format!("meshctl explain {caller} {host}:{port}{}", if *udp { "/udp" } else { "" })
             }
-            _ => "meshctl flow ls --since 5m".to_owned(),
+            (Party::Route(route), _) if let Some(url) = route_url(store, route) => {
+                format!("meshctl explain {url}")
+            }
+            (Party::Outside, Some(name)) if let Some(published) = published_port(store, name, *port) => {
+                format!(
+                    "meshctl explain {EXAMPLE_CLIENT} {name}:{published}{}",
+                    if *udp { "/udp" } else { "" }
+                )
+            }
+            _ => format!("meshctl flow ls --since 5m --filter port={port}"),
         }
     }
 
-    fn denied(&self) -> Finding {
+    fn denied(&self, store: &Store) -> Finding {
         // Blocking an application's calls to the outside is a common purpose of a policy.
         let severity = if self.edge.target.service().is_some() { Warning } else { Advice };
         let cause = format!("network policy denied {} attempts in the last minute", self.minute.denied);
-        let problem =
-            Problem::new(Kind::ConnectionsDenied, severity, cause, self.next_command()).of(self.subject());
+        let problem = Problem::new(Kind::ConnectionsDenied, severity, cause, self.next_command(store))
+            .of(self.subject());
         Finding { explains_others: severity > Advice, ..problem.into() }
     }
 
@@ -151,7 +182,7 @@ impl EdgeOutcomes {
             Party::Service(name) if minute.server_errors > 0 => {
                 format!("meshctl service logs --tail 50 {name}")
             }
-            _ => self.next_command(),
+            _ => self.next_command(store),
         };
         let now = if self.recent.total() > 0 { self.recent } else { minute };
         let severity =
@@ -160,7 +191,24 @@ impl EdgeOutcomes {
     }
 }
 
-/// Adds up the nodes' counts. Omits the edges of removed services, and the targets that have no name.
+/// Returns a URL of the route that the service map calls `name`.
+fn route_url(store: &Store, name: &str) -> Option<String> {
+    let mut routes = store.routed_services().flat_map(|it| &it.spec.routing().routes);
+    let route = routes.find(|it| Party::route(&it.to_string()) == Party::Route(name.to_owned()))?;
+    Some(format!(
+        "{}://{}",
+        if route.scheme == Scheme::Http { "http" } else { "https" },
+        name.replace('*', "any")
+    ))
+}
+
+fn published_port(store: &Store, service: &str, target: u16) -> Option<u16> {
+    let mut ports = store.service_by_name(service)?.endpoint.ports.iter();
+    Some(ports.find(|it| it.target.get() == target)?.published.get())
+}
+
+/// Adds up the nodes' counts. Omits the edges of removed services and the targets that have no name. A node counts the
+/// calls of a service only if it has had a task at either end, so a worker cannot invent causes for other nodes' problems.
 fn merged(facts: &Facts) -> Vec<EdgeOutcomes> {
     let is_known = |party: &Party| match party {
         Party::Service(name) => facts.store.service_by_name(name).is_some(),
@@ -168,11 +216,22 @@ fn merged(facts: &Facts) -> Vec<EdgeOutcomes> {
         _ => party.is_valid(),
     };
     let mut edges = BTreeMap::<&Edge, EdgeOutcomes>::new();
-    for part in facts.reports.values().flatten().flat_map(|report| &report.edges) {
-        if is_known(&part.edge.caller) && is_known(&part.edge.target) {
+    for (node, report) in
+        facts.reports.iter().filter_map(|(node, report)| Some((*node, report.as_ref().ok()?)))
+    {
+        let local: BTreeSet<_> =
+            facts.store.node_tasks(node).map(|task| task.service_name.as_str()).collect();
+        let is_local = |party: &Party| party.service().is_some_and(|name| local.contains(name));
+        let is_plausible = |Edge { caller, target, .. }: &Edge| {
+            is_known(caller)
+                && is_known(target)
+                && (caller.service().is_none() || is_local(caller) || is_local(target))
+        };
+        for part in report.edges.iter().filter(|it| is_plausible(&it.edge)) {
             let add = |sum: &mut EdgeOutcomes| {
                 sum.is_http |= part.is_http;
                 sum.minute.add(part.minute);
+                sum.half.add(part.half);
                 sum.recent.add(part.recent);
             };
             edges.entry(&part.edge).and_modify(add).or_insert_with(|| part.clone());
@@ -194,14 +253,14 @@ struct Calls {
     /// The subjects of the findings about its failing edges.
     failing: Vec<Subject>,
     /// The services whose responses mesh cannot read.
-    unmeasured: Vec<Subject>,
+    unmeasured: BTreeSet<Subject>,
 }
 
 /// Returns the failing calls of `service`, followed by those of the services from which errors can reach it unseen.
 fn failing_calls<'a>(calls: &'a BTreeMap<Subject, Calls>, service: &'a Subject) -> Vec<Subject> {
     let (mut queue, mut seen) = (VecDeque::from([service]), BTreeSet::from([service]));
     let mut found = Vec::new();
-    while let Some(caller) = queue.pop_front() {
+    while let Some(caller) = queue.pop_front().filter(|_| found.len() < CALLER_EDGES_MAX) {
         if let Some(Calls { failing, unmeasured }) = calls.get(caller) {
             found.extend(failing.iter().cloned());
             queue.extend(unmeasured.iter().filter(|it| seen.insert(it)));
@@ -213,10 +272,16 @@ fn failing_calls<'a>(calls: &'a BTreeMap<Subject, Calls>, service: &'a Subject) 
 /// Adds the findings about edges to `findings`. A service whose own calls fail names those calls as a possible cause.
 pub(crate) fn find(facts: &Facts, findings: &mut Vec<Finding>) {
     let mut calls = BTreeMap::<Subject, Calls>::new();
-    for it in merged(facts) {
-        let denied = it.is_failing(|it| it.denied).then(|| it.denied());
-        let failing = it.is_failing(Outcomes::failed).then(|| it.failing(&facts.store));
+    let (mut edges, mut counts) = (merged(facts), BTreeMap::<_, usize>::new());
+    // The calls to services come first, so that the limit applies to the outside destinations.
+    edges.sort_by_key(|it| it.edge.target.service().is_none());
+    for it in edges {
+        let count = counts.entry(it.owner()).or_default();
+        let is_listed = |failed| *count < CALLER_EDGES_MAX && it.is_failing(failed);
+        let denied = is_listed(|it| it.denied).then(|| it.denied(&facts.store));
+        let failing = is_listed(Outcomes::failed).then(|| it.failing(&facts.store));
         let found: Vec<_> = denied.into_iter().chain(failing).collect();
+        *count += found.len();
         let [caller, target] =
             [&it.edge.caller, &it.edge.target].map(|it| Some(SubjectKind::Service.named(it.service()?)));
         if let Some(own) = caller.map(|caller| calls.entry(caller).or_default()) {

@@ -97,7 +97,12 @@ fn roots(findings: &[Finding]) -> Vec<usize> {
 /// Bounds the texts of `problem`, which can come from a task or a worker, and replaces their control characters.
 fn sanitized(mut problem: Problem) -> Problem {
     for text in [&mut problem.subject.name, &mut problem.cause, &mut problem.detail, &mut problem.next] {
-        *text = printable(text).chars().take(TEXT_MAX).collect();
+        *text = printable(text).chars().filter(|it| !is_layout(*it)).take(TEXT_MAX).collect();
     }
     Problem { consequences: Vec::new(), ..problem }
+}
+
+/// Returns whether `character` is a Unicode separator of lines, or changes the direction of the text.
+fn is_layout(character: char) -> bool {
+    matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

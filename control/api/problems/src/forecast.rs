@@ -32,8 +32,9 @@ pub fn node_losses(facts: &Facts, entropy: &mut dyn Entropy) -> Vec<Problem> {
     }
     let advice = |node: &Node| {
         let consequences = effects(facts, node, entropy);
-        let has_data = consequences.iter().any(|it| it.subject.kind == SubjectKind::Volume);
-        let next = if has_data { "meshctl volume backup VOLUME FILE" } else { NEXT };
+        let volume = consequences.iter().find(|it| it.subject.kind == SubjectKind::Volume);
+        let next =
+            volume.map_or(NEXT.to_owned(), |it| format!("meshctl volume backup {} FILE", it.subject.name));
         let problem =
             Problem::new(Kind::NodeLoss, Advice, "if this node is lost", next).of(nodes::subject(node));
         (!consequences.is_empty()).then_some(Problem { consequences, ..problem })

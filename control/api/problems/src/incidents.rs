@@ -4,7 +4,6 @@
 //! after the webhook has accepted it, so a change of the leader can repeat a message but cannot lose one.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::time::Duration;
 
 use mesh_api::human::human_duration;
@@ -22,8 +21,12 @@ pub const END_DELAY: Duration = Duration::from_secs(18);
 const INCIDENTS_MAX: usize = 100;
 /// Maximum number of consequences in an incident's text.
 const CONSEQUENCES_MAX: usize = 4;
-/// Maximum length of a message, in characters. Discord accepts 2,000.
+/// Maximum number of consequences whose keys an incident stores. Further ones cause no new message.
+const KEYS_MAX: usize = 32;
+/// Maximum length of a message, in bytes. Discord accepts 2,000 characters, and ntfy 4,096 bytes.
 const MESSAGE_MAX: usize = 1800;
+/// Maximum length of an incident's first line, and of each further line, in bytes.
+const LINE_MAX: (usize, usize) = (500, 240);
 
 /// One leader's memory of its checks.
 #[derive(Debug, Clone, Default)]
@@ -97,33 +100,55 @@ impl Tracker {
         }
         incidents.retain(|it| it.ended_at.is_none() || monitoring.webhook.is_some());
         // A webhook cannot be notified of its own failure.
-        for problem in problems.iter().filter(|it| it.kind != ProblemKind::Webhook) {
+        for problem in
+            problems.iter().filter(|it| it.kind != ProblemKind::Webhook && it.severity > Severity::Advice)
+        {
             let key = key(problem);
-            let lasting = self
-                .present
-                .get(&key)
-                .filter(|it| it.unexplained_since.is_some_and(|at| now.since(at) >= START_DELAY));
-            let Some(sighting) = lasting else { continue };
-            let is_critical = problem.severity == Severity::Critical;
-            let started_at = sighting.since;
+            let Some(sighting) = self.present.get(&key) else { continue };
+            let has_lasted = sighting.unexplained_since.is_some_and(|at| now.since(at) >= START_DELAY);
+            let has_news = self.has_new_consequence(problem, &incidents, now);
             let new = Incident {
                 key,
-                started_at,
+                started_at: sighting.since,
                 ended_at: None,
-                is_critical,
-                text: text(problem),
+                is_critical: problem.severity == Severity::Critical,
+                text: text(problem, &incidents),
                 is_reported: false,
+                consequences: notable(problem).map(self::key).collect(),
             };
             match incidents.iter_mut().find(|it| it.key == new.key && it.ended_at.is_none()) {
-                Some(known) if is_critical && !known.is_critical => {
-                    *known = Incident { started_at: known.started_at, ..new }
+                Some(known) if has_news || (has_lasted && new.is_critical && !known.is_critical) => {
+                    *known = Incident { started_at: known.started_at, ..new };
                 }
-                Some(_) => {}
-                None => add(&mut incidents, new),
+                None if has_news || has_lasted => add(&mut incidents, new),
+                _ => {}
             }
         }
         Monitoring { incidents, ..monitoring.clone() }
     }
+
+    /// Returns whether `problem` has a lasting consequence that no open incident covers. A cause that is already known,
+    /// or that keeps changing, must not hide a further outage.
+    fn has_new_consequence(&self, problem: &Problem, incidents: &[Incident], now: Timestamp) -> bool {
+        let has_lasted =
+            |key: &String| self.present.get(key).is_some_and(|it| now.since(it.since) >= START_DELAY);
+        notable(problem).map(key).any(|key| has_lasted(&key) && !is_covered(&key, incidents))
+    }
+}
+
+/// Returns the consequences of `problem` that are outages of their own, the critical ones first. Failing requests only
+/// spread an outage.
+fn notable(problem: &Problem) -> impl Iterator<Item = &Problem> {
+    let is_outage =
+        |kind| matches!(kind, ProblemKind::ServiceUnhealthy | ProblemKind::JobFailed | ProblemKind::Route);
+    let of = move |severity| {
+        problem.consequences.iter().filter(move |it| it.severity == severity && is_outage(it.kind))
+    };
+    of(Severity::Critical).chain(of(Severity::Warning)).take(KEYS_MAX)
+}
+
+fn is_covered(key: &String, incidents: &[Incident]) -> bool {
+    incidents.iter().any(|it| it.ended_at.is_none() && (it.key == *key || it.consequences.contains(key)))
 }
 
 /// Returns whether the problem with `key` is among `problems`, or cannot be checked because its node does not respond.
@@ -147,16 +172,20 @@ fn add(incidents: &mut Vec<Incident>, new: Incident) {
     incidents.push(new);
 }
 
-fn text(problem: &Problem) -> String {
-    let mut text = problem.to_string();
-    // Writing to a `String` cannot fail.
-    for consequence in problem.consequences.iter().take(CONSEQUENCES_MAX) {
-        let _ = write!(text, "\n- {:.250}", consequence.to_string());
-    }
-    if let Some(more @ 1..) = problem.consequences.len().checked_sub(CONSEQUENCES_MAX) {
-        let _ = write!(text, "\n- and {more} more");
-    }
-    format!("{text}\nNext: {:.200}", problem.next)
+/// Describes `problem`. The outages that none of `incidents` covers come first among its consequences.
+fn text(problem: &Problem, incidents: &[Incident]) -> String {
+    let cut = |text: String, limit: usize| match text.floor_char_boundary(limit) {
+        end if end < text.len() => format!("{}…", &text[..end]),
+        _ => text,
+    };
+    let new: Vec<_> = notable(problem).filter(|it| !is_covered(&key(it), incidents)).collect();
+    let shown = new.iter().copied().chain(problem.consequences.iter().filter(|it| !new.contains(it)));
+    let more = problem.consequences.len().saturating_sub(CONSEQUENCES_MAX);
+    let mut lines = vec![cut(problem.to_string(), LINE_MAX.0)];
+    lines.extend(shown.take(CONSEQUENCES_MAX).map(|it| cut(format!("- {it}"), LINE_MAX.1)));
+    lines.extend((more > 0).then(|| format!("- and {more} more")));
+    lines.push(cut(format!("Next: {}", problem.next), LINE_MAX.1));
+    lines.join("\n")
 }
 
 /// A message for the webhook.
@@ -171,8 +200,8 @@ impl Message {
     pub fn due(monitoring: &Monitoring) -> Option<Self> {
         let (mut parts, mut incidents, mut length) = (Vec::new(), Vec::new(), 0);
         for incident in monitoring.incidents.iter().filter(|it| !it.is_reported) {
-            let part = format!("{:.MESSAGE_MAX$}", describe(incident));
-            length += part.chars().count() + 2;
+            let part = describe(incident);
+            length += part.len() + 2;
             if length > MESSAGE_MAX && !parts.is_empty() {
                 break;
             }

@@ -53,6 +53,14 @@ pub fn find(facts: &Facts) -> Vec<Finding> {
         }
     }
     found.extend(path_faults(paths.into_iter()));
+    if facts.reachable_managers.is_none() {
+        // The other managers are not marked as down, so their silence looks like a fault of this one.
+        let is_symptom = |kind| matches!(kind, Kind::NetworkPath | Kind::NodeFault);
+        found
+            .iter_mut()
+            .filter(|it| is_symptom(it.problem.kind))
+            .for_each(|it| it.causes.push(Subject::default()));
+    }
     found.extend(quorum(facts));
     found
 }
@@ -74,6 +82,11 @@ fn liveness(node: &Node, report: Option<&Result<NodeReport, String>>) -> Option<
         };
         let next = match node.status.silence {
             Silence::DaemonOnly => format!("systemctl restart meshd (on {name})"),
+            _ if node.manager.is_some() => {
+                format!(
+                    "start the machine; if it is lost, `meshctl node demote {name}` and `meshctl node rm {name}`"
+                )
+            }
             _ => format!("start the machine, or run `meshctl node rm {name}` if it is lost"),
         };
         return Some(Problem::new(Kind::NodeDown, if is_drained { Advice } else { Warning }, cause, next));
@@ -122,15 +135,16 @@ fn quorum(facts: &Facts) -> Vec<Finding> {
         members(&facts.store).filter_map(|node| Some((node, node.manager.as_ref()?.raft_id))).collect();
     let (total, needed) = (managers.len(), managers.len() / 2 + 1);
     let Some(reachable) = &facts.reachable_managers else {
-        let names: Vec<_> = managers.iter().map(|(node, _)| node.description.hostname.as_str()).collect();
+        let others = managers.iter().filter(|(node, _)| !facts.reports.contains_key(&node.id));
+        let others: Vec<_> = others.map(|(node, _)| node.description.hostname.as_str()).collect();
         let cause = format!(
-            "has no leader, because this manager does not reach {needed} of the managers {}; tasks keep running, but \
+            "has no leader, which needs {needed} of the {total} managers (the others are {}); tasks keep running, but \
              nothing can be changed or replaced",
-            names.join(", ")
+            others.join(", ")
         );
         let next =
             "start the other managers; if they are lost, `meshctl swarm init --force-new-cluster --dry-run`";
-        return vec![Problem::new(Kind::Quorum, Critical, cause, next).into()];
+        return vec![Finding::cause(Problem::new(Kind::Quorum, Critical, cause, next))];
     };
     let missing: Vec<_> = managers.iter().filter(|(_, id)| !reachable.contains(id)).collect();
     let left = total - missing.len();

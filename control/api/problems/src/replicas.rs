@@ -6,7 +6,8 @@ use std::time::Duration;
 use mesh_api::human::human_duration;
 use mesh_api::status::{Subject, SubjectKind};
 use mesh_convert::task::error_text;
-use mesh_core::object::{NodeState, Service, Task, TaskCause, TaskState};
+use mesh_core::object::{Node, NodeState, Service, Task, TaskCause, TaskState};
+use mesh_core::spec::Availability;
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
 
@@ -102,13 +103,21 @@ pub fn describe(store: &Store, task: &Task) -> Trouble {
     let awaited = store.down_node(task).or(store.possible_twin_node(task)).or(pinned);
     let awaited = awaited.filter(|node| node.status.state != NodeState::Ready).map(AsRef::as_ref);
     let is_unplaced = task.status.state == TaskState::Pending;
-    let candidates = nodes::members(store).filter(|node| {
-        is_unplaced && node.status.state != NodeState::Ready && task.spec.placement.admits(node)
-    });
+    let candidates = nodes::members(store)
+        .filter(|node| is_unplaced && node.status.state != NodeState::Ready && could_run(node, task));
     let causes =
         volume.into_iter().chain(awaited.into_iter().chain(candidates).map(nodes::subject)).collect();
     let has_log = task.status.container.as_ref().is_some_and(|it| it.pid != 0 || it.exit_code.is_some());
-    Trouble { cause, detail, causes, has_log: has_log && awaited.is_none() }
+    Trouble { cause, detail, causes, has_log: has_log && awaited.is_none() && !task.accepts_connections() }
+}
+
+/// Returns whether `node` would be a candidate for `task` if it were ready and empty.
+fn could_run(node: &Node, task: &Task) -> bool {
+    let (has, wants) = (node.description.resources, task.spec.resources.reservations);
+    node.spec.availability == Availability::Active
+        && task.spec.placement.admits(node)
+        && has.memory_bytes >= wants.memory_bytes
+        && has.nano_cpus >= wants.nano_cpus
 }
 
 /// Returns whether `task` has ended although it should not have.

@@ -6,6 +6,7 @@ use mesh_convert::service_status::counts;
 use mesh_core::Obstacle;
 use mesh_core::object::{CanaryStage, ScheduleStatus, Service, TaskCause, UpdateState};
 use mesh_core::rollout::{Completion, Failure, Observer, State};
+use mesh_core::spec::ServiceMode;
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
 
@@ -89,6 +90,16 @@ impl Check<'_> {
                 let cause = format!("task {} does not listen on port {port}", task.slot_name());
                 Trouble { cause, has_log: true, ..Trouble::default() }
             }
+            (None, State::Complete(Completion::NoEligibleNode)) if self.is_published() => {
+                Trouble { cause: "no node is eligible to run it".to_owned(), ..Trouble::default() }
+            }
+            (None, State::Complete(_)) if self.is_published() && (serving as u64) < desired => {
+                let name = &self.service.spec.name;
+                let cause = format!(
+                    "a task has exited with status 0, and is not restarted until `meshctl service update --force {name}`"
+                );
+                Trouble { cause, has_log: true, ..Trouble::default() }
+            }
             (None, State::Complete(Completion::NoEligibleNode)) => {
                 let summary = "no node is eligible to run it";
                 let finding = self.finding(Kind::ServiceUnhealthy, Advice, summary, Trouble::default());
@@ -101,6 +112,11 @@ impl Check<'_> {
             self.finding(Kind::ServiceUnhealthy, severity, &summary, trouble)
                 .caused_by([subject(self.service)]),
         )
+    }
+
+    /// Returns whether clients outside the cluster expect the service to run.
+    fn is_published(&self) -> bool {
+        !self.service.endpoint.ports.is_empty() || !self.service.spec.routing().routes.is_empty()
     }
 
     fn state(&self) -> State<'_> {
@@ -128,6 +144,13 @@ impl Check<'_> {
         let trouble = match failed.filter(|task| task.status.state.is_final()) {
             Some(task) => Trouble { causes: Vec::new(), ..replicas::describe(self.store, task) },
             None => Trouble { cause: update.message.clone(), ..Trouble::default() },
+        };
+        let trouble = match update.state {
+            UpdateState::RollbackCompleted => {
+                let hint = format!("`meshctl service update {}` dismisses this", self.service.spec.name);
+                Trouble { cause: format!("{}; {hint}", trouble.cause), ..trouble }
+            }
+            _ => trouble,
         };
         // An update that has ended is not the cause of what goes wrong later.
         Some(Finding {
@@ -205,8 +228,8 @@ impl Check<'_> {
             return Vec::new();
         }
         let name = &self.service.spec.name;
-        let (severity, reason) = match counts(self.service, self.store).desired_tasks {
-            0 => (Advice, "is scaled to 0"),
+        let (severity, reason) = match self.service.spec.mode {
+            ServiceMode::Replicated { replicas: 0 } => (Advice, "is scaled to 0"),
             _ => (Critical, "has no running task"),
         };
         // A service that is starting has no problem of its own, and so its routes have none either.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use mesh_api::status::{ClusterSummary, Problem, StackSummary};
-use mesh_core::object::NodeState;
+use mesh_api::status::{ClusterSummary, Problem, ProblemKind, Severity, StackSummary, SubjectKind};
+use mesh_core::object::{NodeState, Service};
 use mesh_core::rollout::State;
 
 use crate::{Facts, nodes, services};
@@ -38,8 +38,23 @@ pub fn stacks(Facts { store, now, .. }: &Facts, problems: &[Problem]) -> Vec<Sta
         stack.services += 1;
         stack.ready_services +=
             usize::from(matches!(state, State::Complete(_) | State::Monitoring | State::Held));
-        stack.severity = stack.severity.max(Problem::worst(problems, &services::subject(service)));
+        stack.severity = stack.severity.max(worst(problems, service));
         stack.addresses.extend(mesh_convert::rollout::addresses(service, store));
     }
     stacks.into_values().collect()
+}
+
+/// Returns the severity of the worst problem of `service`, of its routes and their certificates, or of all routes.
+fn worst(problems: &[Problem], service: &Service) -> Option<Severity> {
+    let routes = &service.spec.routing().routes;
+    let subjects =
+        routes.iter().flat_map(|it| [SubjectKind::Route.named(it), SubjectKind::Certificate.named(&it.host)]);
+    let own = subjects.chain([services::subject(service)]).filter_map(|it| Problem::worst(problems, &it));
+    let stops_routes =
+        |it: &&Problem| it.kind == ProblemKind::Route && it.subject.kind == SubjectKind::Cluster;
+    let shared = problems
+        .iter()
+        .flat_map(Problem::with_consequences)
+        .filter(|it| !routes.is_empty() && stops_routes(it));
+    own.chain(shared.map(|it| it.severity)).max()
 }

@@ -37,4 +37,7 @@ pub struct Incident {
     /// Whether the webhook has received the incident in its current state.
     #[n(5)]
     pub is_reported: bool,
+    /// The keys of the consequences that the problem had when `text` was written.
+    #[n(6)]
+    pub consequences: Vec<String>,
 }

@@ -8,8 +8,8 @@ use crate::edges::Outcomes;
 fn with_edges(is_db_down: bool, edges: &[(&str, &str, Outcomes, Outcomes)]) -> Vec<String> {
     let mut cluster = VirtualCluster::new(2, 1);
     for spec in [
-        service_spec("web", 1),
-        service_spec("app", 1),
+        service_spec("web", 2),
+        service_spec("app", 2),
         on_node("db", 1, if is_db_down { "n9" } else { "n2" }),
     ] {
         start(&mut cluster, spec);
@@ -22,6 +22,7 @@ fn with_edges(is_db_down: bool, edges: &[(&str, &str, Outcomes, Outcomes)]) -> V
             edge,
             is_http: minute != Outcomes::default(),
             minute,
+            half: recent,
             recent,
         });
     }
@@ -70,7 +71,7 @@ fn edge_fails_only_while_failures_are_frequent() {
         (errors(5, 500), errors(1, 100), false),
         (errors(2, 0), errors(2, 0), false),
         (errors(5, 1), errors(0, 0), false),
-        (errors(3, 0), errors(0, 0), true),
+        (errors(3, 0), errors(0, 0), false),
         (errors(10, 500), errors(10, 90), true),
     ] {
         assert_eq!(
@@ -85,4 +86,29 @@ fn edge_fails_only_while_failures_are_frequent() {
 fn counts_of_all_nodes_are_added() {
     let (bad, good) = (errors(5, 0), errors(0, 500));
     assert_eq!(with_edges(false, &[("web", "app", bad, bad), ("web", "app", good, good)]), [""; 0]);
+}
+
+/// Returns the list when n2 reports `edges` from the service `web`, which runs only on `host`.
+fn reported_by_n2(host: &str, edges: impl Iterator<Item = (u16, [Outcomes; 3])>) -> Vec<Problem> {
+    let mut cluster = VirtualCluster::new(2, 1);
+    start(&mut cluster, on_node("web", 1, host));
+    let mut facts = facts(&cluster);
+    report(&mut facts, 2).edges.extend(edges.map(|(port, [minute, half, recent])| {
+        let (caller, target) = (Party::Service("web".to_owned()), Party::External("a.test".to_owned()));
+        EdgeOutcomes { edge: Edge { caller, target, port, udp: false }, is_http: true, minute, half, recent }
+    }));
+    list(&facts)
+}
+
+#[test]
+fn sparse_failures_count_only_if_they_are_spread() {
+    for (half, count) in [(errors(1, 2), 1), (errors(3, 0), 0), (errors(0, 3), 0)] {
+        assert_eq!(reported_by_n2("n2", [(80, [errors(3, 3), half, errors(0, 1)])].into_iter()).len(), count);
+    }
+}
+
+#[test]
+fn edges_are_bounded_and_need_a_local_task() {
+    let scan = || (1..5000).map(|port| (port, [errors(9, 0); 3]));
+    assert_eq!(["n2", "n1"].map(|host| reported_by_n2(host, scan()).len()), [5, 0]);
 }

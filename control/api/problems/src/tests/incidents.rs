@@ -100,3 +100,28 @@ fn incidents_wait_for_webhook_within_bounds() {
     assert!(sent.iter().all(|it| it.len() <= 1800) && sent.concat().contains("service db"), "{sent:?}");
     assert_eq!(sent.concat().matches("ENDED").count(), 100);
 }
+
+#[test]
+fn further_outage_under_known_or_changing_cause_is_reported() {
+    let mut leader = Leader::new();
+    let [db, web, app] = ["db", "web", "app"].map(|name| unhealthy(name, Severity::Critical));
+    let with = |kind, consequences| Problem { severity: Severity::Critical, consequences, ..of_node(kind) };
+    assert_eq!(leader.check(9, &[with(ProblemKind::NodeDown, vec![db.clone()])]).len(), 1);
+    let sent = leader.check(9, &[with(ProblemKind::NodeDown, vec![db, web])]);
+    assert_eq!(
+        sent,
+        ["CRITICAL: node n2: node-down\n- service web: is down\n- service db: is down\nNext: look"]
+    );
+    let causes =
+        [ProblemKind::NetworkPath, ProblemKind::NodeNotReady].map(|kind| with(kind, vec![app.clone()]));
+    let sent = [leader.check(2, &causes[..1]), leader.check(2, &causes[1..])].concat();
+    assert!(sent.concat().contains("- service app: is down"), "{sent:?}");
+}
+
+#[test]
+fn message_is_bounded_in_bytes() {
+    let long =
+        Problem { cause: "😀".repeat(600), next: "😀".repeat(600), ..unhealthy("db", Severity::Warning) };
+    let sent = Leader::new().check(4, &[Problem { consequences: vec![long.clone(); 9], ..long }]);
+    assert!(sent[0].len() <= 1800, "{}", sent[0].len());
+}

@@ -149,6 +149,17 @@ fn task_that_finishes_on_purpose_is_no_problem() {
 }
 
 #[test]
+fn published_service_that_has_finished_is_down() {
+    let mut cluster = with_bad_image(seconds(1), TaskState::Complete);
+    let mut spec = bad("web");
+    spec.task.restart.condition = RestartCondition::OnFailure;
+    spec.labels.extend([("mesh.http".to_owned(), "a.test:80".to_owned())]);
+    start(&mut cluster, spec);
+    cluster.run_for(seconds(20));
+    assert_eq!(listed(&cluster), ["critical service web service-unhealthy > route a.test"]);
+}
+
+#[test]
 fn runtime_error_is_only_in_the_detail() {
     let mut cluster = VirtualCluster::new(1, 1);
     let id = start(&mut cluster, service_spec("web", 1));

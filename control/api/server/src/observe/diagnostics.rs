@@ -139,7 +139,7 @@ pub(super) async fn gather(api: &ObserveApi, depth: Depth) -> Result<Facts, ApiE
         store: manager.store(),
         now: now(),
         reports,
-        observed: api.backend.monitor().receiver_problems(),
+        observed: api.backend.monitor().observed_problems(),
     })
 }
 
@@ -191,12 +191,20 @@ fn all_paths(Facts { store, reports, .. }: &Facts) -> Vec<NodePaths> {
 
 async fn check_cluster(api: &ObserveApi, headers: &HeaderMap, depth: Depth) -> Result<Status, ApiError> {
     let _permit = CHECKS.take(&Owner::of(headers)).await;
-    let mut facts = gather(api, depth).await?;
-    if depth == Depth::Active && facts.store.has_gateway() {
-        let ports = gateway_ports::check(&*api.cluster, &facts.store).await;
-        facts.observed.extend(ports.into_iter().filter_map(|it| blocked_port(&facts.store, it)));
+    if depth == Depth::Active {
+        test_gateway_ports(api).await;
     }
-    status(api, facts, depth).await
+    status(api, gather(api, depth).await?, depth).await
+}
+
+/// Tests the ports of the gateways from other nodes, and keeps the results for the following checks.
+pub(super) async fn test_gateway_ports(api: &ObserveApi) {
+    let Ok(store) = api.cluster.manager().map(|it| it.store()) else { return };
+    let ports =
+        if store.has_gateway() { gateway_ports::check(&*api.cluster, &store).await } else { Vec::new() };
+    api.backend
+        .monitor()
+        .set_blocked_ports(ports.into_iter().filter_map(|it| blocked_port(&store, it)).collect());
 }
 
 fn blocked_port(store: &Store, GatewayPort { node, port, state }: GatewayPort) -> Option<Problem> {

@@ -3,7 +3,7 @@
 //! [`mesh_problems::incidents`] makes the decisions. The check and the two receivers run concurrently, so a receiver that
 //! hangs delays only its own next request.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -26,6 +26,8 @@ use crate::error::ApiError;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between two successful requests for the heartbeat URL. The next check after it makes the request.
 const HEARTBEAT_PAUSE: Duration = Duration::from_secs(55);
+/// Minimum time between two tests of the gateways' ports, while they are reachable.
+const PORT_TEST_PAUSE: Duration = Duration::from_secs(25);
 /// Time between two messages to the webhook. Slack accepts one per second.
 const MESSAGE_PAUSE: Duration = Duration::from_secs(2);
 
@@ -39,6 +41,8 @@ struct Results {
     last_check: Option<Check>,
     /// The reason why the last request to a receiver has failed.
     errors: BTreeMap<ReceiverKind, String>,
+    /// The problems that the last test of the gateways' ports has found.
+    blocked_ports: Vec<Problem>,
 }
 
 /// The result of one check.
@@ -71,8 +75,12 @@ impl Monitor {
         errors.extend(error.map(|error| (kind, error)));
     }
 
-    /// Returns a problem for each receiver whose last request has failed.
-    pub(super) fn receiver_problems(&self) -> Vec<Problem> {
+    pub(super) fn set_blocked_ports(&self, problems: Vec<Problem>) {
+        self.lock().blocked_ports = problems;
+    }
+
+    /// Returns a problem for each receiver whose last request has failed, and for each blocked port of a gateway.
+    pub(super) fn observed_problems(&self) -> Vec<Problem> {
         let problem = |(receiver, error): (&ReceiverKind, &String)| {
             let (kind, effect) = match receiver {
                 ReceiverKind::Webhook => (ProblemKind::Webhook, "notifications are not delivered"),
@@ -85,7 +93,8 @@ impl Monitor {
                 format!("meshctl notify test {receiver}"),
             )
         };
-        self.lock().errors.iter().map(problem).collect()
+        let results = self.lock();
+        results.errors.iter().map(problem).chain(results.blocked_ports.iter().cloned()).collect()
     }
 }
 
@@ -194,16 +203,22 @@ async fn keep_beating(api: &ObserveApi, mut checked: watch::Receiver<()>) {
     }
 }
 
-/// Has the nodes test their paths when requests begin to fail without a known cause. They do so only once a minute
-/// otherwise, so a broken network would be reported as a failing service first. The next check sees the results.
+/// Runs the active tests whose results the next check sees.
+///
+/// The nodes test their paths when requests begin to fail without a known cause. They do so only once a minute otherwise,
+/// so a broken network would be reported as a failing service first.
 async fn keep_probing(api: &ObserveApi, mut checked: watch::Receiver<()>) {
-    let mut was_failing = false;
+    let (mut failing, mut ports_due) = (BTreeSet::new(), Instant::now());
     while checked.changed().await.is_ok() {
         let problems = api.backend.monitor().last_check().map(|it| it.problems).unwrap_or_default();
-        let is_failing = problems.iter().any(|it| it.kind == ProblemKind::RequestsFailing);
-        if is_failing && !was_failing {
+        if ports_due <= Instant::now() || problems.iter().any(|it| it.kind == ProblemKind::Gateway) {
+            ports_due = Instant::now() + PORT_TEST_PAUSE;
+            diagnostics::test_gateway_ports(api).await;
+        }
+        let unexplained = problems.into_iter().filter(|it| it.kind == ProblemKind::RequestsFailing);
+        let earlier = std::mem::replace(&mut failing, unexplained.map(|it| it.subject).collect());
+        if !failing.is_subset(&earlier) {
             drop(diagnostics::gather(api, Depth::Active).await);
         }
-        was_failing = is_failing;
     }
 }

@@ -104,10 +104,12 @@ impl ReceiverKind {
 }
 
 /// Returns one JSON body for all receivers. Slack reads `text`, and Discord reads `content`. ntfy reads `content` too,
-/// because of the request's headers (<https://docs.ntfy.sh/publish/#message-templating>). No text can mention anyone.
+/// because of the request's headers (<https://docs.ntfy.sh/publish/#message-templating>). No text can mention anyone, or
+/// disguise a link.
 fn body(text: &str) -> String {
     let escaped = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    json!({"text": escaped, "content": text, "allowed_mentions": {"parse": []}}).to_string()
+    let unlinked = text.replace("](", "] (");
+    json!({"text": escaped, "content": unlinked, "allowed_mentions": {"parse": []}}).to_string()
 }
 
 fn host(url: &SecretString) -> String {

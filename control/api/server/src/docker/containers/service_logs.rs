@@ -19,7 +19,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use mesh_api::engine::frames::{self, FrameKind};
 use mesh_core::command::Refusal;
 use mesh_core::id::{NodeId, ServiceId, TaskId};
-use mesh_core::object::{Task, TaskState};
+use mesh_core::object::{NodeState, Task, TaskState};
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
 use mesh_manager::node_clients::{NodeClients, REQUESTS_MAX, RESPONSE_TIMEOUT};
@@ -296,7 +296,8 @@ impl Collector {
     /// each node that could not list its logs.
     async fn find_retained(&self, store: &Store) -> (Vec<Source>, Vec<Failure>) {
         let query = retained_logs::Query { services: self.scope.services(store), since: self.query.since.0 };
-        let nodes: Vec<_> = store.nodes().filter(|_| self.retained && !query.services.is_empty()).collect();
+        let members = store.nodes().filter(|node| node.status.state != NodeState::Disconnected);
+        let nodes: Vec<_> = members.filter(|_| self.retained && !query.services.is_empty()).collect();
         let lists = join_all(nodes.iter().map(|node| query.send(&self.clients, node))).await;
         let (mut sources, mut failures) = (Vec::new(), Vec::new());
         for (node, list) in nodes.iter().map(|node| node.id).zip(lists) {

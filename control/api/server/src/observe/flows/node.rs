@@ -69,7 +69,7 @@ fn describe(gap: HistoryGap, limit: usize, boot: Timestamp) -> String {
         }
         HistoryGap::Truncated => {
             format!(
-                "the list is limited to {limit} of this node's flows; use a filter to see the other flows"
+                "the list is limited to {limit} of this node's flows; raise --limit or use a filter to see the others"
             )
         }
     }
