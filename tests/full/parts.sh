@@ -120,7 +120,8 @@ lab_part gateway gateway gateway
 lab_part requests requests grpc:: requests::
 lab_part dashboard browser dashboard::
 lab_part status clients status:: status_faults::loss_
-lab_part status-faults browser status_faults::faults_
+lab_part status-machines browser status_faults::faults_of_machines
+lab_part status-services browser status_faults::faults_of_services
 lab_part status-calm '' status_faults::
 lab_part clients clients compat:: compose discovery::
 # `make test-soak` runs this test for an hour.
