@@ -8,9 +8,9 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 
 use crate::client::{Client, ContentKind};
 use crate::commands::{
-    capture, certificate, completion, container, context, debug, dns, doctor, events, exec, flow, image,
-    info, inspect, lab, login, logs, map, network, node, notify, policy, port_forward, route, secret_config,
-    service, stack, status, swarm, system, user, version, vip, volume,
+    backup, capture, certificate, completion, container, context, debug, dns, doctor, events, exec, flow,
+    image, info, inspect, lab, login, logs, map, network, node, notify, policy, port_forward, route,
+    secret_config, service, stack, status, swarm, system, user, version, vip, volume,
 };
 use crate::context::{ContextStore, DEFAULT_CONTEXT};
 use crate::endpoint::{Endpoint, tls_files_in};
@@ -137,6 +137,9 @@ enum Command {
     Explain(policy::ExplainArgs),
     /// Show the cluster, its stacks and its problems
     Status(status::StatusArgs),
+    /// Back up the cluster and its volumes every night, and restore them
+    #[command(subcommand)]
+    Backup(Box<backup::Verb>),
     /// Send a message to a webhook when a problem lasts
     #[command(subcommand)]
     Notify(notify::Verb),
@@ -281,6 +284,7 @@ async fn request(command: Command, target: &Target, output: &mut Output) -> Resu
         Command::Dashboard(args) => map::dashboard(&args, &client, output).await,
         Command::Explain(args) => policy::explain(&args, &client, output).await,
         Command::Status(args) => status::run(&args, &client, output).await,
+        Command::Backup(verb) => backup::run(*verb, &client, output).await,
         Command::Notify(verb) => notify::run(verb, &client, output).await,
         Command::Doctor(args) => doctor::run(&args, &client, output).await,
         Command::Flow(verb) => flow::run(verb, &client, output).await,

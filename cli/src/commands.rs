@@ -1,5 +1,6 @@
 //! The implementations of the commands, with one module per command.
 
+pub mod backup;
 pub mod capture;
 pub mod certificate;
 pub mod completion;

@@ -7,7 +7,7 @@ use clap::Command;
 /// The headings and their commands, in the order of the help text. Each visible command must be in one group.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Common Commands", &["stack", "service", "logs", "exec"]),
-    ("Swarm Commands", &["swarm", "node", "network", "volume", "secret", "config", "user"]),
+    ("Swarm Commands", &["swarm", "node", "network", "volume", "backup", "secret", "config", "user"]),
     ("Traffic Commands", &["route", "certificate", "policy", "vip", "port-forward"]),
     (
         "Troubleshooting Commands",

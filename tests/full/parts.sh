@@ -103,6 +103,8 @@ lab_part clustered-software clients clustered_software::
 lab_part membership '' walk::
 tmpfs=false lab_part disks '' backup:: disks:: recovery:: state_files::
 tmpfs=false lab_part volumes '' volume
+tmpfs=false lab_part repository backup repository::
+tmpfs=false lab_part repository-faults backup repository_faults::
 lab_part updates clients proxies:: updates::
 lab_part hold clients hold::
 lab_part explain '' explain_traffic::

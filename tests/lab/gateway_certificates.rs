@@ -1,6 +1,6 @@
 //! Tests the certificates of HTTPS routes against pebble, the test server of Let's Encrypt.
 
-mod pebble;
+pub mod pebble;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -38,7 +38,7 @@ fn wait_for(lab: &Lab, host: &str, state: &str, error: &str) -> Value {
 
 /// Waits until all running nodes present the same certificate for `host`, which curl verifies with the file `root`.
 #[track_caller]
-fn served(lab: &Lab, host: &str, root: &str) -> String {
+pub fn served(lab: &Lab, host: &str, root: &str) -> String {
     lab.wait_converged();
     lab.wait(&format!("all nodes to present one certificate for {host}"), || {
         let chain = |node| {
@@ -57,12 +57,12 @@ fn served(lab: &Lab, host: &str, root: &str) -> String {
 
 /// Waits until the order for `host` has succeeded, and returns the certificate that the nodes present.
 #[track_caller]
-fn issued(lab: &Lab, ca: &Pebble, host: &str) -> String {
+pub fn issued(lab: &Lab, ca: &Pebble, host: &str) -> String {
     wait_for(lab, host, "valid", "");
     served(lab, &host.replace('*', "any"), &ca.path("issuer.pem"))
 }
 
-fn assert_not_on_disk(lab: &Lab, secret: &str) {
+pub fn assert_not_on_disk(lab: &Lab, secret: &str) {
     for node in lab.running_nodes() {
         let files = files_containing(&lab.disk(node), secret.as_bytes());
         assert!(files.is_empty() && !contains_bytes(&lab.log(node), secret.as_bytes()), "n{node}: {files:?}");

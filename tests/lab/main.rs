@@ -85,6 +85,8 @@ mod reach;
 mod recovery;
 mod registry;
 mod releases;
+mod repository;
+mod repository_faults;
 mod requests;
 mod reset;
 mod resolvers;

@@ -231,7 +231,7 @@ fn ping_sweep(world: &World, check: &dyn Fn()) {
 }
 
 fn large_reports(world: &World, check: &dyn Fn()) {
-    let copy = VolumeCopy { state: CopyState::Current, stamp: None, scope: None };
+    let copy = VolumeCopy::new(CopyState::Current, None);
     let copies = (0..5000).map(|number| (format!("{number:0200}"), copy)).collect();
     let session = world.rogue.session(|it| it.volumes = Some(VolumeReport { copies, is_outdated: false }));
     check();

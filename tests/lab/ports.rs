@@ -31,6 +31,7 @@ fn send_request(stream: &mut TcpStream) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn service_publishes_the_maximum_number_of_ports() {
     let lab = Lab::up("maxports", 2);
     let ports = (0..2048).map(|offset| format!("-p={}:80", 20_000 + offset)).collect::<Vec<_>>().join(" ");

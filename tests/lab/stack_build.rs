@@ -20,13 +20,13 @@ configs: {page: {file: index.html}}' >compose.yaml
 echo 'services: {web: {ports: ["8080:80"]}}' >compose.override.yaml"#;
 
 /// A developer's machine, which has its own buildah storage and reaches the first node over SSH.
-struct Laptop<'a> {
+pub struct Laptop<'a> {
     lab: &'a Lab,
     dir: tempfile::TempDir,
 }
 
 impl<'a> Laptop<'a> {
-    fn new(lab: &'a Lab) -> Self {
+    pub fn new(lab: &'a Lab) -> Self {
         let dir = tempfile::tempdir().unwrap();
         set_up_ssh(lab, dir.path());
         let path = dir.path().display();
@@ -44,7 +44,7 @@ impl<'a> Laptop<'a> {
     }
 
     /// Runs `script`. Also returns the number of bytes that the script has sent over SSH.
-    fn run(&self, script: &str) -> (CmdOutput, u64) {
+    pub fn run(&self, script: &str) -> (CmdOutput, u64) {
         let (socket, sent) = (self.lab.socket(1), self.dir.path().join("sent"));
         fs::write(&sent, "").unwrap();
         let script = format!(

@@ -81,7 +81,7 @@ impl Receiver {
         requests.iter().flat_map(|it| it.lines()).any(|line| texts.iter().all(|text| line.contains(text)))
     }
 
-    fn wait_for(&self, lab: &Lab, texts: &[&str]) {
+    pub fn wait_for(&self, lab: &Lab, texts: &[&str]) {
         lab.wait_up_to(NOTIFICATION_TIMEOUT, &format!("a message with {texts:?}"), || {
             self.has(texts).then_some(())
         });

@@ -12,14 +12,14 @@ use tempfile::TempDir;
 use crate::harness::{Lab, bin, count, in_docker, is_in_docker, wait_or_kill};
 
 /// A shell script that keeps moving amounts between the rows of a table. Their sum is always 0.
-const SQLITE_LOAD: &str = "trap exit TERM; [ -e /data/db ] || sqlite3 /data/db 'begin; create table t (n, pad);
+pub const SQLITE_LOAD: &str = "trap exit TERM; [ -e /data/db ] || sqlite3 /data/db 'begin; create table t (n, pad);
         insert into t select 0, randomblob(200) from generate_series(1, 20000); create index i on t (pad); commit'
     while :; do echo 'pragma synchronous=off; begin;
         update t set n = n + 1, pad = randomblob(200) where rowid % 100 = 1;
         update t set n = n - 1 where rowid % 100 = 2; commit;'; done | sqlite3 /data/db & touch /data/ready; wait";
 
 /// Starts the service `db`, which runs `script` with the host's `sqlite3` and has the volume `data`.
-fn start_sqlite(lab: &Lab, dir: &TempDir, script: &str) {
+pub fn start_sqlite(lab: &Lab, dir: &TempDir, script: &str) {
     let import = "programs='/bin/sh /bin/sleep /bin/touch /usr/bin/sqlite3'
         tar -chf root.tar --hard-dereference $programs $(ldd $programs | grep -o '\\s/[^ ]*' | sort -u)
         meshctl image import root.tar sqlite:3 -c 'ENV PATH=/bin:/usr/bin'";
@@ -30,7 +30,7 @@ fn start_sqlite(lab: &Lab, dir: &TempDir, script: &str) {
     lab.wait("the database", || fs::metadata(in_volume(lab, "ready")?).ok());
 }
 
-fn in_volume(lab: &Lab, file: &str) -> Option<String> {
+pub fn in_volume(lab: &Lab, file: &str) -> Option<String> {
     Some(format!("/proc/{}/root/data/{file}", lab.running("db").first()?.pid))
 }
 

@@ -15,7 +15,7 @@ use std::{env, fs};
 use tempfile::TempDir;
 
 const REAL_COMMANDS: [&str; 9] = ["bash", "cp", "ln", "mkdir", "mktemp", "mv", "rm", "sed", "touch"];
-const TEST_TOOLS: &str = "ip curl runc ethtool dig kdig busybox umoci musl-gcc python3 sqlite3 htpasswd pebble \
+const TEST_TOOLS: &str = "ip curl runc ethtool dig kdig busybox umoci musl-gcc python3 sqlite3 htpasswd pebble restic \
      iptables mmdebstrap debian-archive-keyring docker cargo-nextest";
 /// The programs of the tests whose packages contain or depend on a service.
 const SERVERS: &str = "nft buildah docker-registry dockerd nginx ps ssh sshd";

@@ -1,7 +1,7 @@
 //! The `meshctl swarm` command, which has the alias `cluster`.
 
 mod acme;
-mod backup;
+pub mod backup;
 mod ca;
 mod encryption;
 mod gateway;

@@ -3,7 +3,7 @@
 pub mod locations;
 mod ls;
 mod prune;
-mod transfer;
+pub mod transfer;
 mod use_copy;
 
 use clap::{Args, Subcommand};

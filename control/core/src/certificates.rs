@@ -82,7 +82,7 @@ pub fn next_step(store: &Store, host: &Host, check_at: Timestamp, now: Timestamp
     let is_current = source.issuer() == issued.issuer;
     match source {
         Source::Secret(secret) if !is_current => steps.push((retry_at, Step::Import(secret))),
-        Source::Acme(acme) => {
+        Source::Acme(acme) if !store.is_rehearsal() => {
             let is_due = !is_current || stored.order.is_some() || failure.is_some();
             steps.push((if is_due { retry_at } else { issued.renew_at }, Step::Order(acme.clone())));
             if !is_due {

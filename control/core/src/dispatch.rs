@@ -190,6 +190,7 @@ impl Dispatcher {
                 Change::Secret(_)
                 | Change::Config(_)
                 | Change::Revision(_)
+                | Change::Backups(_)
                 | Change::Certificate(_)
                 | Change::VolumeSet(_)
                 | Change::Volume(_) => {}

@@ -465,7 +465,11 @@ impl Leader {
                 self.scheduler.reserve_for_volumes(&self.store, [&volume.name]);
             }
             Object::Revision(revision) => self.orchestrator.successes.queue(&self.store, &revision.stack),
-            Object::Cluster(_) | Object::Secret(_) | Object::Config(_) | Object::Certificate(_) => {}
+            Object::Cluster(_)
+            | Object::Secret(_)
+            | Object::Config(_)
+            | Object::Certificate(_)
+            | Object::Backups(_) => {}
         }
     }
 

@@ -22,6 +22,7 @@
 pub mod access;
 mod allocate;
 pub mod assignment;
+pub mod backups;
 pub mod balancing;
 pub mod base36;
 pub mod canary_analysis;

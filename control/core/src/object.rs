@@ -1,5 +1,6 @@
 //! The objects in the store. Each combines a user's spec with the state that managers assign and agents report.
 
+mod backups;
 mod certificate;
 mod cron;
 mod former_targets;
@@ -32,6 +33,9 @@ use crate::time::Timestamp;
 use crate::user::Users;
 use crate::version::ClusterVersion;
 
+pub use backups::{
+    BackupRun, BackupSettings, Backups, Item, OriginalNode, PendingItem, Repository, RepositoryCheck, Trigger,
+};
 pub use certificate::{
     AcmeAccount, Cause, Certificate, CertificateView, Failure, HttpsKeys, Issued, Issuer, Order, Resolution,
 };
@@ -402,7 +406,7 @@ impl Task {
     }
 
     /// Returns what the task's node has reported about its mounts, or nothing if the task's process never started.
-    pub(crate) fn local_data(&self) -> LocalData {
+    pub fn local_data(&self) -> LocalData {
         let started = self.status.container.as_ref().filter(|it| it.pid != 0 || it.exit_code.is_some());
         started.map(|container| container.local_data).unwrap_or_default()
     }

@@ -114,6 +114,7 @@ impl Orchestrator {
             | Change::Secret(_)
             | Change::Config(_)
             | Change::Revision(_)
+            | Change::Backups(_)
             | Change::Certificate(_) => {}
         }
     }

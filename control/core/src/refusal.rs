@@ -129,6 +129,9 @@ pub enum Refusal {
     /// A request conflicts with the scope or the state of a volume. `reason` also names the alternatives.
     #[error("volume {name} {reason}")]
     VolumeConflict { name: String, reason: String },
+    /// The state of the backups does not allow the request.
+    #[error("{reason}")]
+    BackupConflict { reason: String },
     /// A node that is about to leave or be removed has the only current copy of volumes that services mount.
     #[error(
         "node {node} has the only current copy of these volumes: {}; drain the node or run `meshctl volume move` \
@@ -318,6 +321,7 @@ impl Refusal {
             | Self::CannotRun { .. }
             | Self::VolumeCannotMove { .. }
             | Self::VolumeConflict { .. }
+            | Self::BackupConflict { .. }
             | Self::VolumesAtRisk { .. }
             | Self::NodeNotDown { .. }
             | Self::NodeIsManager { .. }

@@ -102,6 +102,7 @@ impl Scheduler {
             | Change::Secret(_)
             | Change::Config(_)
             | Change::Revision(_)
+            | Change::Backups(_)
             | Change::Certificate(_)
             | Change::VolumeSet(_)
             | Change::Volume(_) => {}

@@ -38,7 +38,7 @@ use imbl::{OrdMap, OrdSet};
 use crate::id::{
     ConfigKind, NetworkId, NodeId, RevisionKey, SecretKind, ServiceId, TaskId, VolumeKey, VolumeSetId,
 };
-use crate::object::{Cluster, Network, Node, Revision, Service, Task, Volume, VolumeSet};
+use crate::object::{Backups, Cluster, Network, Node, Revision, Service, Task, Volume, VolumeSet};
 use crate::port::{Port, Protocol};
 use crate::spec::TaskSpec;
 
@@ -92,6 +92,7 @@ pub struct Store {
     volume_sets: OrdMap<VolumeSetId, Arc<VolumeSet>>,
     volumes: OrdMap<VolumeKey, Arc<Volume>>,
     revisions: OrdMap<RevisionKey, Arc<Revision>>,
+    backups: Option<Arc<Backups>>,
     audit: audit::AuditTrail,
     certificates: certificates::CertificateTable,
     /// The most recently allocated address in each network. The search for the next address starts after it.

@@ -50,6 +50,13 @@ pub struct RestoreArgs {
     /// Decrypt with the contents of this file, instead of a passphrase from the terminal or STDIN
     #[arg(long, value_name = "FILE", required_if_eq("file", "-"))]
     key_file: Option<String>,
+    #[command(flatten)]
+    node: RestoredNodeFlags,
+}
+
+/// The settings of the node that becomes the only manager of a restored cluster.
+#[derive(Debug, Default, PartialEq, Eq, Args)]
+pub struct RestoredNodeFlags {
     /// Take over the ID, labels and tasks that NODE has in the backup, instead of adding a new node. Use this flag on
     /// the machine that has the volumes of NODE
     #[arg(long, value_name = "NODE")]
@@ -72,6 +79,21 @@ pub struct RestoreArgs {
     /// Container runtime for the tasks of this node [default: the value of meshd --runtime, or auto]
     #[arg(long, value_name = "RUNTIME", value_parser = ["auto", "docker", "native"])]
     runtime: Option<String>,
+}
+
+impl From<RestoredNodeFlags> for RestoreRequest {
+    fn from(flags: RestoredNodeFlags) -> Self {
+        Self {
+            passphrase: String::new(),
+            listen_addr: flags.listen_addr.unwrap_or_default(),
+            advertise_addr: flags.advertise_addr.unwrap_or_default(),
+            data_path_addr: flags.data_path_addr.unwrap_or_default(),
+            availability: flags.availability.unwrap_or_default(),
+            runtime: flags.runtime.unwrap_or_default(),
+            replace_node: flags.replace_node.unwrap_or_default(),
+            remove_nodes: flags.remove_node,
+        }
+    }
 }
 
 /// Downloads an encrypted backup and saves it.
@@ -116,19 +138,28 @@ pub async fn restore(args: RestoreArgs, client: &Client, output: &mut Output) ->
     };
     let request = RestoreRequest {
         passphrase: read_passphrase(args.key_file.as_deref(), "Passphrase or backup key: ", output)?,
-        listen_addr: args.listen_addr.unwrap_or_default(),
-        advertise_addr: args.advertise_addr.unwrap_or_default(),
-        data_path_addr: args.data_path_addr.unwrap_or_default(),
-        availability: args.availability.unwrap_or_default(),
-        runtime: args.runtime.unwrap_or_default(),
-        replace_node: args.replace_node.unwrap_or_default(),
-        remove_nodes: args.remove_node,
+        ..args.node.into()
     };
     let mut line = serde_json::to_vec(&request).map_err(io::Error::from)?;
     line.push(b'\n');
-    let RestoredCluster { node_id, services, networks, secrets, configs } =
-        client.http().upload(Method::POST, "/mesh/v1/restore", backup.with_prefix(line)).await?;
+    let restored = client.http().upload(Method::POST, "/mesh/v1/restore", backup.with_prefix(line)).await?;
+    explain_takeover(&restored, client, output).await?;
+    show_unlock_key(client, output).await
+}
+
+/// Lists the numbers of restored objects.
+pub fn counts(&RestoredCluster { services, networks, secrets, configs, .. }: &RestoredCluster) -> String {
     let counts = [(services, "service"), (networks, "network"), (secrets, "secret"), (configs, "config")];
+    counts.map(|(count, noun)| plural(count, noun)).join(", ")
+}
+
+/// Prints the next steps for a restored cluster that takes over the old workers.
+pub async fn explain_takeover(
+    restored: &RestoredCluster,
+    client: &Client,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    let node_id = &restored.node_id;
     output.line(&format!(
         "Swarm restored: current node ({node_id}) is now its only manager.\n Restored: {}\n Encryption between nodes: {}, as in the backup\n\n\
          Workers reconnect by themselves, except those behind NAT or with only IPv6 if the manager's address is new.\n\
@@ -138,10 +169,15 @@ pub async fn restore(args: RestoreArgs, client: &Client, output: &mut Output) ->
          Restore the volumes that `meshctl volume ls --cluster` shows as unreachable. Then remove the nodes that\n\
          are permanently lost with `meshctl node rm --force`, and add more managers.\n\
          Store the key from `meshctl swarm backup-key` again, because the restore may have reverted it.",
-        counts.map(|(count, noun)| plural(count, noun)).join(", "),
+        counts(restored),
         client.swarm().await?.encryption.stage,
         join_command(client, false).await?,
     ))?;
+    Ok(())
+}
+
+/// Prints the unlock key if the restored cluster has autolock.
+pub async fn show_unlock_key(client: &Client, output: &mut Output) -> Result<(), CliError> {
     if client.unlock_key().await?.is_empty() {
         return Ok(());
     }

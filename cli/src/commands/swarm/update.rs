@@ -5,6 +5,7 @@ use clap::Args;
 use super::settings::SettingFlags;
 use super::{encryption, unlock_key};
 use crate::client::{Client, Rotate};
+use crate::commands::backup;
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -36,6 +37,12 @@ pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Res
     output.line("Swarm updated.")?;
     if !locked_before && args.settings.autolock() == Some(true) {
         unlock_key::show(client, output).await?;
+        if backup::status(client).await.is_ok() {
+            output.note(
+                "warning: autolock does not protect the backups of `meshctl backup`: the repository's password reveals \
+                 every secret without the unlock key",
+            );
+        }
     }
     match &args.settings.encryption {
         Some(wanted) => encryption::wait(wanted, client, output).await,

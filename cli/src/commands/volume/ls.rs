@@ -1,6 +1,7 @@
 //! The `meshctl volume ls` command.
 
 use clap::Args;
+use jiff::Timestamp;
 use mesh_api::engine::volume::Volume;
 use mesh_api::mesh::{ClusterVolume, ClusterVolumes};
 
@@ -9,6 +10,7 @@ use crate::error::CliError;
 use crate::output::Output;
 use crate::output::list::{ListArgs, Listing, Row};
 use crate::output::natural_order::natural_order;
+use crate::output::text::since;
 
 /// Arguments of `meshctl volume ls`.
 #[derive(Debug, Args)]
@@ -18,7 +20,7 @@ use crate::output::natural_order::natural_order;
 pub struct LsArgs {
     #[command(flatten)]
     list: ListArgs,
-    /// List the volumes of all nodes, with their status and the tasks that use them. Requires a connection to a manager
+    /// List the volumes of all nodes, with their status, tasks and last backup. Requires a connection to a manager
     #[arg(long, conflicts_with = "filters")]
     cluster: bool,
 }
@@ -39,6 +41,8 @@ const CLUSTER_FIELDS: &[(&str, &str)] = &[
     ("Scope", "SCOPE"),
     ("Tasks", "TASKS"),
     ("Status", "STATUS"),
+    ("LastBackup", "LAST BACKUP"),
+    ("StaleSince", "STALE SINCE"),
 ];
 
 /// Lists volumes, sorted by name.
@@ -48,11 +52,18 @@ pub async fn run(args: &LsArgs, client: &Client, output: &mut Output) -> Result<
         for warning in &warnings {
             output.note(warning);
         }
+        let mut columns = vec!["Name", "Node", "Driver", "Scope", "Tasks", "Status"];
+        columns.extend(volumes.iter().any(|it| !it.last_backup.is_empty()).then_some("LastBackup"));
+        columns.extend(volumes.iter().any(|it| !it.stale_since.is_empty()).then_some("StaleSince"));
+        let age = |time: &str| if time.is_empty() { String::new() } else { since(time, Timestamp::now()) };
         let row = |it: ClusterVolume| {
-            Row::new(CLUSTER_FIELDS, [it.name, it.node, it.driver, it.scope, it.tasks.join(","), it.status])
+            let (backup, stale) = (age(&it.last_backup), age(&it.stale_since));
+            Row::new(
+                CLUSTER_FIELDS,
+                [it.name, it.node, it.driver, it.scope, it.tasks.join(","), it.status, backup, stale],
+            )
         };
-        let (columns, rows) =
-            (&["Name", "Node", "Driver", "Scope", "Tasks", "Status"], volumes.into_iter().map(row).collect());
+        let (columns, rows) = (&columns, volumes.into_iter().map(row).collect());
         return Listing { fields: CLUSTER_FIELDS, columns, rows }.show(&args.list, output);
     }
     let mut volumes = client.volumes(&args.list.filters()).await?;

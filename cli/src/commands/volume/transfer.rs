@@ -188,8 +188,18 @@ pub async fn restore(args: &RestoreArgs, client: &Client, output: &mut Output) -
     };
     let (name, node) = (percent_encode(&args.volume), encode(args.node.as_ref()));
     let path = format!("/mesh/v1/volumes/{name}/archive?node={node}&force={}", args.force);
-    let VolumeRestored { node, stopped, restarted, previous, lacks_digest } =
+    let restored =
         client.http().upload(Method::PUT, &path, archive.with_progress(ByteCounter::new("Sent"))).await?;
+    report_restore(&args.volume, restored, client, output).await
+}
+
+/// Prints the effects of the restore of `volume`.
+pub async fn report_restore(
+    volume: &str,
+    VolumeRestored { node, stopped, restarted, previous, lacks_digest }: VolumeRestored,
+    client: &Client,
+    output: &mut Output,
+) -> Result<(), CliError> {
     for task in stopped {
         let action = if restarted.contains(&task) { "restarting" } else { "stopped" };
         output.note(&format!("{action} {task}, which used the old contents"));
@@ -206,7 +216,7 @@ pub async fn restore(args: &RestoreArgs, client: &Client, output: &mut Output) -
     // Warn about tasks that use a volume with the same name on another node. Ignore a failure to list the volumes,
     // because the restore has already succeeded.
     let ClusterVolumes { volumes, .. } = client.http().get("/mesh/v1/volumes").await.unwrap_or_default();
-    for other in volumes.iter().filter(|other| other.name == args.volume && other.node != node) {
+    for other in volumes.iter().filter(|other| other.name == volume && other.node != node) {
         for task in &other.tasks {
             output.note(&if other.scope == "cluster" {
                 format!(
@@ -218,7 +228,7 @@ pub async fn restore(args: &RestoreArgs, client: &Client, output: &mut Output) -
             });
         }
     }
-    Ok(output.line(&format!("Restored volume {} on {node}.", args.volume))?)
+    Ok(output.line(&format!("Restored volume {volume} on {node}."))?)
 }
 
 #[cfg(test)]

@@ -99,6 +99,7 @@ fn subject(object: &Object) -> Option<Subject> {
         Object::Volume(it) => ("volume", it.key().to_string(), it.name.clone()),
         Object::Certificate(it) => ("certificate", it.key().to_string(), it.host.to_string()),
         Object::Revision(it) => ("revision", it.number.to_string(), it.stack.clone()),
+        Object::Backups(_) => ("backup", String::new(), "default".to_owned()),
         Object::Network(_) | Object::Task(_) => return None,
     };
     Some(Subject { kind, id, name })
@@ -148,6 +149,22 @@ fn values(object: &Object) -> Value {
         }
         Object::Network(it) => json!({"Attachable": it.spec.attachable}),
         Object::Certificate(it) => json!({"RenewAt": it.issued.renew_at.0}),
+        Object::Backups(it) => {
+            let (repository, settings) = (&it.repository, &it.settings);
+            let secrets = [
+                &repository.location,
+                &repository.password,
+                &repository.ssh_key,
+                &repository.ssh_known_hosts,
+            ];
+            json!({
+                "Repository": secrets.map(SecretString::expose),
+                "Variables": repository.variables.iter().map(|(name, it)| (name, it.expose())).collect::<Vec<_>>(),
+                "Schedule": [&settings.schedule, &settings.time_zone],
+                "Retention": [settings.keep_daily, settings.keep_weekly, settings.keep_monthly],
+                "Rehearsal": it.original_nodes.is_some(),
+            })
+        }
         Object::Task(_) | Object::Revision(_) => Value::Null,
     }
 }

@@ -201,6 +201,7 @@ pub fn from_change(change: &Change, store: &Store, at: Timestamp) -> Option<Filt
         | Change::VolumeSet(_)
         | Change::Volume(_)
         | Change::Revision(_)
+        | Change::Backups(_)
         | Change::Certificate(_) => None,
         Change::Node(delta) => from_delta(delta, |node| node.meta, node, add_node_changes, at),
         Change::Network(delta) => {

@@ -16,6 +16,7 @@
 //! ```
 
 pub mod audit;
+pub mod backup;
 pub mod cluster;
 pub mod container;
 pub mod container_options;

@@ -82,8 +82,15 @@ fn volumes(store: &Store) -> Vec<Finding> {
             _ => None,
         };
         // The services of the volume are critical if they are down.
-        let problem = problem(name, Warning, &store.describe_obstacle(name, obstacle));
-        Finding::cause(problem).caused_by(node.map(|node| nodes::subject(node)))
+        let mut problem = problem(name, Warning, &store.describe_obstacle(name, obstacle));
+        if obstacle == VolumeObstacle::Missing
+            && store.backups().is_some_and(|it| it.saved.contains_key(name))
+        {
+            problem.next = format!("meshctl backup restore {name}");
+        }
+        Finding::cause(problem).caused_by(
+            node.map(|node| nodes::subject(node)).into_iter().chain([SubjectKind::Volume.named(name)]),
+        )
     });
     let split =
         store.volumes().filter_map(|it| Some(problem(&it.name, Advice, &store.split_volume_warning(it)?)));

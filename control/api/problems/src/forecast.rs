@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use mesh_api::status::Severity::Advice;
 use mesh_api::status::{Problem, ProblemKind as Kind, Subject, SubjectKind};
 use mesh_convert::task::error_text;
+use mesh_convert::time_text;
 use mesh_core::id::Entropy;
 use mesh_core::object::{Node, NodeState, Service, Task, TaskState};
 use mesh_core::store::Store;
 
-use crate::{Facts, nodes, replicas, services};
+use crate::{Facts, backups, nodes, replicas, services};
 
 const NEXT: &str = "see docs/operations/high-availability.md";
 
@@ -22,19 +23,18 @@ pub fn node_losses(facts: &Facts, entropy: &mut dyn Entropy) -> Vec<Problem> {
         nodes::members(&facts.store).filter(|it| it.status.state != NodeState::Down).collect();
     up.sort_by_key(|node| &node.description.hostname);
     if let ([node], 1) = (&up[..], nodes::members(&facts.store).count()) {
-        let data = if only_copies(&facts.store, node).is_empty() {
-            ""
-        } else {
-            ", and lose the data in their volumes"
+        let data = match &only_copies(&facts.store, node)[..] {
+            [] => "",
+            all if all.iter().any(|it| it.kind == Kind::NoBackup) => ", and lose the data in their volumes",
+            _ => ", and lose the changes since the last backup",
         };
         let cause = format!("is the only node, so its loss would stop all services{data}");
         return vec![Problem::new(Kind::NodeLoss, Advice, cause, "").of(nodes::subject(node))];
     }
     let advice = |node: &Node| {
         let consequences = effects(facts, node, entropy);
-        let volume = consequences.iter().find(|it| it.subject.kind == SubjectKind::Volume);
-        let next =
-            volume.map_or(NEXT.to_owned(), |it| format!("meshctl volume backup {} FILE", it.subject.name));
+        let is_unsaved = |it: &Problem| it.kind == Kind::NoBackup && it.subject.kind == SubjectKind::Volume;
+        let next = if consequences.iter().any(is_unsaved) { backups::first_step(&facts.store) } else { NEXT };
         let problem =
             Problem::new(Kind::NodeLoss, Advice, "if this node is lost", next).of(nodes::subject(node));
         (!consequences.is_empty()).then_some(Problem { consequences, ..problem })
@@ -120,13 +120,21 @@ fn only_copies(store: &Store, node: &Node) -> Vec<Problem> {
     let mut volumes: BTreeSet<_> = store.volumes_at_risk(node.id).into_iter().collect();
     volumes
         .extend(tasks().flat_map(|it| &it.volumes).filter(|it| store.cluster_volume(it).is_none()).cloned());
-    let volumes = volumes
-        .into_iter()
-        .map(|it| effect(Kind::Volume, SubjectKind::Volume.named(it), "has no other copy"));
+    let volumes = volumes.into_iter().map(|name| {
+        let subject = SubjectKind::Volume.named(&name);
+        match store.backups().and_then(|it| it.saved_at(&name, &node.description.hostname)) {
+            Some(at) => effect(
+                Kind::Volume,
+                subject,
+                format!("has no other copy than its backup of {}", time_text(at)),
+            ),
+            None => effect(Kind::NoBackup, subject, "has no other copy"),
+        }
+    });
     let directories = tasks().filter_map(|task| {
         let cause =
             format!("the directory {} has no other copy", store.directory_pin(task)?.paths.join(", "));
-        Some(effect(Kind::Volume, SubjectKind::Service.named(&task.service_name), cause))
+        Some(effect(Kind::NoBackup, SubjectKind::Service.named(&task.service_name), cause))
     });
     volumes.chain(directories).collect()
 }

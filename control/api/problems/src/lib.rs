@@ -8,6 +8,7 @@
 //!
 //! `docs/reference/problems.md` describes each kind of problem for users.
 
+pub mod backups;
 mod cluster;
 pub mod edges;
 mod finding;
@@ -56,6 +57,7 @@ pub struct NodeReport {
     /// Whether the node has just tested the paths. Otherwise they are the results of its periodic tests.
     pub has_probed: bool,
     pub edges: Vec<EdgeOutcomes>,
+    pub lacks_restic: bool,
 }
 
 /// Returns one problem for each cause, the most severe first. [`incidents::Tracker::date`] adds the start times.
@@ -64,6 +66,7 @@ pub struct NodeReport {
 pub fn list(facts: &Facts) -> Vec<Problem> {
     let mut findings = nodes::find(facts);
     findings.extend(cluster::find(facts));
+    findings.extend(backups::find(facts));
     for service in services::visible(&facts.store) {
         findings.extend(services::find(&facts.store, service, facts.now));
     }

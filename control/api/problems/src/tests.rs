@@ -1,5 +1,6 @@
 //! Tests the list of problems on the core's virtual cluster.
 
+mod backups;
 mod edges;
 mod forecast;
 mod incidents;

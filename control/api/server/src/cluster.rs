@@ -45,6 +45,11 @@ pub trait ClusterBackend: Send + Sync + 'static {
     /// Returns the identity and cluster membership state of this node.
     fn info(&self) -> NodeInfo;
 
+    /// Returns this node's copy of the store if the node is the leader.
+    fn leader_store(&self) -> Option<Store> {
+        self.manager().ok().filter(|it| it.peers().is_local_leader).map(|it| it.store())
+    }
+
     /// Returns a client through which the leader calls `node`, with the response timeout `limit`. Fails if the node is
     /// down or this node is not a manager.
     fn node_client(&self, store: &Store, node: NodeId, limit: Duration) -> Result<NodeClient, ApiError> {

@@ -63,6 +63,9 @@ pub trait DockerBackend: Send + Sync + 'static {
     /// Returns the directory in which meshd stores its state, images and volumes.
     fn data_dir(&self) -> PathBuf;
 
+    /// Returns the parent of the cgroups that meshd creates, relative to the cgroup root.
+    fn cgroup_parent(&self) -> String;
+
     /// Returns this node's image store, which is also available outside a cluster.
     fn images(&self) -> Arc<dyn Images>;
 

@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `routing` | The route table, access control, and forwarding to the node that serves a request |
 //! | `node_service` | The gRPC service through which the leader reaches a node's containers and dataplane |
+//! | `backups` | The backups to a restic repository, and restores from it |
 //! | `docker`, `admin`, [`observe`] | The handlers for Docker's resources, cluster administration and observability |
 //! | `cluster` | The store, audited commits and calls to other nodes |
 //! | `http` | Connections, request bodies and responses |
@@ -39,6 +40,7 @@
 
 mod admin;
 pub mod backend;
+mod backups;
 mod cluster;
 mod docker;
 pub mod error;
@@ -80,7 +82,7 @@ pub struct Listeners {
 /// Serves the API on `listeners` until `shutdown` resolves and the requests in progress have finished.
 ///
 /// Other nodes call this node's API through `remote`. This function installs the API's HTTP routers in `remote`, and
-/// removes them when the server stops. It also runs the leader's periodic [checks](observe::monitor).
+/// removes them when the server stops. It also runs the leader's periodic [checks](observe::monitor) and backups.
 pub async fn serve(
     backend: Arc<impl Backend>,
     remote: RemoteApi,
@@ -100,15 +102,16 @@ pub async fn serve(
         let router = router::for_clients(api.clone()).layer(Extension(credential));
         http::serve(listener, CONNECTIONS_MAX, router, response::closed(closing.clone()))
     };
-    let monitor = async {
+    let periodic = async {
         tokio::select! {
+            () = backups::leader::run(FromRef::from_ref(&api)) => {}
             () = observe::monitor::run(FromRef::from_ref(&api)) => {}
             () = response::closed(closing.clone()) => {}
         }
     };
     tokio::join!(
         closed,
-        monitor,
+        periodic,
         serve_socket(listeners.api, Credential::ApiSocket),
         serve_socket(listeners.discovery, Credential::DiscoverySocket),
         OptionFuture::from(listeners.tls.map(|listener| tls::serve(api.clone(), listener))),

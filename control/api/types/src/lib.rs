@@ -22,6 +22,7 @@
 // Many types have several boolean fields, because they mirror the Docker API.
 #![allow(clippy::struct_excessive_bools)]
 
+pub mod backup;
 pub mod certificate;
 pub mod decode;
 pub mod engine;

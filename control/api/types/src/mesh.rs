@@ -230,6 +230,10 @@ pub struct ClusterVolume {
     pub status: String,
     /// The names of the live tasks that mount the volume, such as `db.1`.
     pub tasks: Vec<String>,
+    /// The time of the volume's last complete backup in RFC 3339 format, or an empty string.
+    pub last_backup: String,
+    /// The time at which the copy became stale in RFC 3339 format, or an empty string.
+    pub stale_since: String,
 }
 
 /// The status of a volume move that a user has requested.

@@ -134,6 +134,9 @@ pub enum Denied {
     /// The node is not in the store.
     #[error("node {node} was removed from the cluster; run `meshctl swarm leave` on it and join again")]
     Removed { node: NodeId },
+    /// The caller belongs to the cluster of which this one is a restored copy. It must not conclude that it was removed.
+    #[error("this manager belongs to a rehearsal of a restore, and not to this node's cluster")]
+    Rehearsal,
     /// The call requires a manager, but the caller has a worker certificate.
     #[error("this call requires a manager certificate")]
     Worker,
@@ -165,7 +168,7 @@ impl From<Denied> for Status {
             Denied::WrongCluster | Denied::Removed { .. } | Denied::Worker | Denied::Demoted { .. } => {
                 Self::permission_denied(message)
             }
-            Denied::ForwarderNotManager { .. } => Self::unavailable(message),
+            Denied::ForwarderNotManager { .. } | Denied::Rehearsal => Self::unavailable(message),
             Denied::InvalidHeader { .. } => Self::invalid_argument(message),
         }
     }
@@ -309,7 +312,11 @@ fn check(store: &Store, caller: Caller, access: Access) -> Result<(), Denied> {
     if store.cluster().is_none() && caller.role == Role::Manager {
         return Ok(());
     }
-    let node = store.node(caller.node).ok_or(Denied::Removed { node: caller.node })?;
+    let Some(node) = store.node(caller.node) else {
+        let mut originals = store.backups().into_iter().flat_map(|it| it.original_nodes.iter().flatten());
+        let is_original = originals.any(|it| it.id == caller.node);
+        return Err(if is_original { Denied::Rehearsal } else { Denied::Removed { node: caller.node } });
+    };
     if wants_manager && !is_manager(node) {
         return Err(Denied::Demoted { node: caller.node });
     }

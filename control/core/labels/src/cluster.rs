@@ -130,6 +130,15 @@ crate::labels!(VolumeValues for Volume {
         default: None => "`node` if only global services or one service with several replicas mount it, else `cluster`",
         if_invalid: None => "the default",
     }
+
+    /// Selects whether `meshctl backup` saves the volume. A label in a service's mount overrides the label with which the
+    /// volume was created.
+    BACKUP = "mesh.backup" => backup: Option<bool> {
+        since: 4,
+        parse: |value| value.switch().map(Some) => "`on`, `off`",
+        default: None => "Volumes are saved",
+        if_invalid: None => "the default",
+    }
 });
 
 /// The extent within which a volume's name refers to the same files.

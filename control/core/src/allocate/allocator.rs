@@ -71,6 +71,7 @@ impl Allocator {
             | Change::Secret(_)
             | Change::Config(_)
             | Change::Revision(_)
+            | Change::Backups(_)
             | Change::Certificate(_)
             | Change::VolumeSet(_)
             | Change::Volume(_) => {}

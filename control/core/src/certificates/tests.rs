@@ -231,3 +231,12 @@ fn public_wildcard_replaces_internal_certificate_until_it_expires() {
     site.edit(|it| it.issued.not_after = START);
     expect_own(&mut site, false);
 }
+
+#[test]
+fn rehearsal_orders_no_certificate() {
+    let (mut site, _) = Site::public();
+    assert!(matches!(site.step(START + DAY * 80), Step::Order(_)));
+    let rehearsal = crate::object::Backups { original_nodes: Some(Vec::new()), ..Default::default() };
+    site.write(Write::create(rehearsal.into()));
+    assert_eq!(site.step(START + DAY * 80), Step::Wait(None));
+}

@@ -117,6 +117,9 @@ pub struct VolumeCopy {
     /// The scope in the label with which the copy was created.
     #[n(2)]
     pub scope: Option<VolumeScope>,
+    /// Whether the copy was created with the label `mesh.backup=off`.
+    #[cbor(n(3), skip_if = "mesh_encoding::is_default")]
+    pub skips_backup: bool,
 }
 
 /// The state of a [`VolumeCopy`], as its node knows it.
@@ -212,6 +215,11 @@ impl Stamp {
 }
 
 impl VolumeCopy {
+    /// Creates the description of a copy without labels.
+    pub fn new(state: CopyState, stamp: Option<Stamp>) -> Self {
+        Self { state, stamp, scope: None, skips_backup: false }
+    }
+
     /// Returns whether a move may overwrite this copy with a volume whose current copy has the stamp `source`. The copy
     /// must be unusable, and must not belong to another volume or be newer than the source.
     pub fn may_be_overwritten(&self, source: Option<Stamp>) -> bool {
@@ -271,7 +279,7 @@ mod tests {
 
     #[test]
     fn volume_report_is_bounded_and_keeps_stamped_copies() {
-        let copy = VolumeCopy { state: CopyState::Current, stamp: None, scope: None };
+        let copy = VolumeCopy::new(CopyState::Current, None);
         let mut copies: BTreeMap<_, _> = (0..5000).map(|number| (format!("{number:0200}"), copy)).collect();
         let stamp = Some(Stamp { id: VolumeId::from_bits(1), generation: 1 });
         copies.extend([("zz".to_owned(), VolumeCopy { stamp, ..copy }), ("a\x1b[2J".to_owned(), copy)]);

@@ -111,7 +111,9 @@ fn advance(draft: &Draft<'_>, service: &mut Service, informed_at: Timestamp) -> 
     };
     let lost_at = lost_at(store, service);
     let skips = service.schedule.as_ref()?.skips;
-    let due = service.schedule.as_mut()?.catch_up(&service.spec, now, reason);
+    // The end of a rehearsal accounts for the times that have passed during it.
+    let status = service.schedule.as_mut().filter(|_| !store.is_rehearsal());
+    let due = status.and_then(|status| status.catch_up(&service.spec, now, reason));
     if let Some(due) = due {
         if is_informed {
             end_lost_run(store, service, now);

@@ -62,6 +62,7 @@ impl Store {
                 Change::Volume(delta) => Change::Volume(reverse(delta)),
                 Change::Certificate(delta) => Change::Certificate(reverse(delta)),
                 Change::Revision(delta) => Change::Revision(reverse(delta)),
+                Change::Backups(delta) => Change::Backups(reverse(delta)),
             });
         }
     }
@@ -108,6 +109,7 @@ impl Store {
             Key::Revision(key) => {
                 Change::Revision(Delta { old: self.revisions.get(&key).cloned(), new: None })
             }
+            Key::Backups => Change::Backups(Delta { old: self.backups.clone(), new: None }),
             Key::Volume(key) => Change::Volume(Delta { old: self.volumes.get(&key).cloned(), new: None }),
         };
         self.apply_change(change.clone());
@@ -161,6 +163,7 @@ impl Store {
             Object::Revision(new) => {
                 Change::Revision(delta(self.revisions.get(&new.key()), new, |it| it.meta = meta))
             }
+            Object::Backups(new) => Change::Backups(delta(self.backups.as_ref(), new, |it| it.meta = meta)),
             Object::Secret(new) => {
                 Change::Secret(delta(self.secrets.get(new.id), new, |it: &mut Content<_>| it.meta = meta))
             }
@@ -184,6 +187,7 @@ impl Store {
     pub(crate) fn apply_change(&mut self, change: Change) {
         match change {
             Change::Cluster(delta) => self.cluster = delta.new,
+            Change::Backups(delta) => self.backups = delta.new,
             Change::Node(Delta { old, new }) => {
                 self.index_volume_report(old.as_deref(), new.as_deref());
                 self.index_stale_node(old.as_deref(), new.as_deref());

@@ -131,6 +131,7 @@ fn change_weight(change: &Change) -> usize {
         Change::Volume(delta) => size(delta),
         Change::Certificate(delta) => size(delta),
         Change::Revision(delta) => size(delta),
+        Change::Backups(delta) => size(delta),
     };
     1 + bytes / CHANGE_BYTES
 }

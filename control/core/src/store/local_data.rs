@@ -59,9 +59,7 @@ impl Store {
     /// Returns the task's service with a pin for the directories that the task has reported, or `None` if nothing needs
     /// to be recorded. A pin that applies is never moved to another node.
     pub(crate) fn with_directory_pin(&self, task: &Task) -> Option<Service> {
-        let reported = task.local_data().directories;
-        let local = writable_binds(&task.spec).filter(|(index, _)| reported & LocalData::bit(*index) != 0);
-        let mut paths: Vec<_> = local.map(|(_, path)| path.clone()).collect();
+        let mut paths: Vec<_> = task.local_directories().cloned().collect();
         let node = task.node.filter(|_| !paths.is_empty() && task.should_run() && task.slot > 0)?;
         let service = self.service(task.service)?;
         let old = service.directory_pins.get(&task.slot);
@@ -144,6 +142,14 @@ fn describe_pin(pin: &DirectoryPin) -> String {
 }
 
 impl Task {
+    /// Returns the sources of the writable bind mounts that the task's node has reported as directories on a local disk.
+    pub fn local_directories(&self) -> impl Iterator<Item = &String> {
+        let reported = self.local_data().directories;
+        writable_binds(&self.spec)
+            .filter(move |(index, _)| reported & LocalData::bit(*index) != 0)
+            .map(|(_, path)| path)
+    }
+
     /// Returns the anonymous volumes for the task that replaces this one. A task that never started passes on what it
     /// has inherited.
     pub(crate) fn bequest(&self) -> Option<AnonymousVolumes> {

@@ -10,7 +10,7 @@ use super::{ContentTable, Key, Object, Store};
 use crate::encryption::Stage;
 use crate::id::{ConfigKind, NetworkId, NodeId, SecretKind, ServiceId, TaskId};
 use crate::label::ENCRYPTED;
-use crate::object::{Cluster, EndpointId, GATEWAY_NETWORK, Network, Node, NodeState, Service, Task};
+use crate::object::{Backups, Cluster, EndpointId, GATEWAY_NETWORK, Network, Node, NodeState, Service, Task};
 use crate::port::{Port, Protocol};
 use crate::spec::RaftTicks;
 use crate::version::{ClusterVersion, VersionRange};
@@ -239,6 +239,7 @@ impl Store {
         // counter in `Cluster`, which makes each store copy the object.
         let version = |store: &Self| store.cluster.as_ref().map(|cluster| cluster.meta.version);
         version(self) == version(other)
+            && self.backups == other.backups
             && same(&self.nodes, &other.nodes)
             && same(&self.networks, &other.networks)
             && same(&self.services, &other.services)
@@ -263,6 +264,18 @@ impl Store {
             Key::Volume(key) => self.volumes.get(&key).cloned().map(Object::Volume),
             Key::Certificate(key) => self.certificates.all.get(&key).cloned().map(Object::Certificate),
             Key::Revision(key) => self.revisions.get(&key).cloned().map(Object::Revision),
+            Key::Backups => self.backups.clone().map(Object::Backups),
         }
+    }
+
+    /// Returns the settings and the progress of the backups, if a user has set them up.
+    pub fn backups(&self) -> Option<&Arc<Backups>> {
+        self.backups.as_ref()
+    }
+
+    /// Returns whether the cluster was restored from a backup, and no user has confirmed that it replaces the original.
+    /// Such a cluster does nothing that the original may also be doing outside itself.
+    pub fn is_rehearsal(&self) -> bool {
+        self.backups().is_some_and(|it| it.original_nodes.is_some())
     }
 }

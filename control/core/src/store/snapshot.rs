@@ -12,7 +12,9 @@ use super::kept_addresses::KeptAddress;
 use super::{AuditRecord, Change, Delta, Store};
 use crate::content::{Config, Secret};
 use crate::id::{NetworkId, ServiceId};
-use crate::object::{Certificate, Cluster, Network, Node, Revision, Service, Task, Volume, VolumeSet};
+use crate::object::{
+    Backups, Certificate, Cluster, Network, Node, Revision, Service, Task, Volume, VolumeSet,
+};
 use crate::spec::TaskSpec;
 use crate::version::{ClusterVersion, FIRST_VERSION};
 
@@ -60,6 +62,8 @@ struct SnapshotBody {
     certificates: Vec<Certificate>,
     #[cbor(n(15), with = "mesh_encoding::foreign")]
     revisions: Vec<Arc<Revision>>,
+    #[n(16)]
+    backups: Option<Backups>,
 }
 
 impl Store {
@@ -94,6 +98,9 @@ impl Store {
         if !self.certificates.all.is_empty() {
             hash_table(&mut all, &mut buffer, self.certificates().map(Arc::as_ref));
         }
+        if self.backups.is_some() {
+            hash_table(&mut all, &mut buffer, self.backups.iter().map(Arc::as_ref));
+        }
         all.finalize().into()
     }
 
@@ -115,6 +122,7 @@ impl Store {
             volumes: self.volumes().map(|volume| Volume::clone(volume)).collect(),
             certificates: self.certificates().map(|it| Certificate::clone(it)).collect(),
             revisions: self.revisions.values().cloned().collect(),
+            backups: self.backups.as_deref().cloned(),
             audit: self.audit_after(0).map(|(sequence, record)| (sequence, record.clone())).collect(),
         })
     }
@@ -172,6 +180,7 @@ impl Store {
             self.apply_change(Change::Certificate(Delta { old: None, new: Some(Arc::new(certificate)) }));
         }
         self.revisions.extend(contents.revisions.into_iter().map(|revision| (revision.key(), revision)));
+        self.backups = contents.backups.map(Arc::new);
         self.cursors = contents.cursors.into_iter().collect();
         for address in contents.kept {
             self.kept.insert(address);

@@ -12,7 +12,9 @@ use crate::id::{
     CertificateKey, ConfigId, NetworkId, NodeId, RevisionKey, SecretId, ServiceId, TaskId, VolumeKey,
     VolumeSetId,
 };
-use crate::object::{Certificate, Cluster, Meta, Network, Node, Revision, Service, Task, Volume, VolumeSet};
+use crate::object::{
+    Backups, Certificate, Cluster, Meta, Network, Node, Revision, Service, Task, Volume, VolumeSet,
+};
 use crate::time::Timestamp;
 
 /// A list of writes that are applied atomically.
@@ -93,6 +95,8 @@ pub enum Object {
     Certificate(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Certificate>),
     #[n(10)]
     Revision(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Revision>),
+    #[n(11)]
+    Backups(#[cbor(n(0), with = "mesh_encoding::foreign")] Arc<Backups>),
 }
 
 /// The kind and ID of a stored object.
@@ -120,6 +124,8 @@ pub enum Key {
     Certificate(#[n(0)] CertificateKey),
     #[n(10)]
     Revision(#[n(0)] RevisionKey),
+    #[n(11)]
+    Backups,
 }
 
 /// The effect of a write on one object.
@@ -136,6 +142,7 @@ pub enum Change {
     Volume(Delta<Volume>),
     Certificate(Delta<Certificate>),
     Revision(Delta<Revision>),
+    Backups(Delta<Backups>),
 }
 
 /// An object before and after a change.
@@ -279,6 +286,7 @@ impl Object {
             Self::Volume(volume) => Key::Volume(volume.key()),
             Self::Certificate(certificate) => Key::Certificate(certificate.key()),
             Self::Revision(revision) => Key::Revision(revision.key()),
+            Self::Backups(_) => Key::Backups,
         }
     }
 
@@ -295,6 +303,7 @@ impl Object {
             Self::Volume(volume) => volume.meta,
             Self::Certificate(certificate) => certificate.meta,
             Self::Revision(revision) => revision.meta,
+            Self::Backups(backups) => backups.meta,
         }
     }
 
@@ -333,6 +342,7 @@ impl std::fmt::Display for Key {
             Self::Volume(key) => write!(f, "volume {key}"),
             Self::Certificate(key) => write!(f, "certificate {key}"),
             Self::Revision(key) => write!(f, "revision {key}"),
+            Self::Backups => f.write_str("backup configuration"),
         }
     }
 }
@@ -346,4 +356,4 @@ macro_rules! object_from {
         }
     )*};
 }
-object_from!(Cluster, Node, Network, Service, Task, VolumeSet, Volume, Certificate, Revision);
+object_from!(Cluster, Node, Network, Service, Task, VolumeSet, Volume, Certificate, Revision, Backups);

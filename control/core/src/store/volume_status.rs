@@ -105,6 +105,15 @@ impl Store {
         }
     }
 
+    /// Returns a node other than `node` that has or may have the current data of `name`, a volume with cluster scope.
+    pub fn other_holder(&self, name: &str, node: NodeId) -> Option<NodeId> {
+        let volume = self.cluster_volume(name).filter(|volume| volume.stamp.is_some())?;
+        let recorded = self.volume_location(name).map(|set| set.node);
+        let reported = self.current_copies(volume).into_iter().map(|(holder, _)| holder.id);
+        let silent = self.outdated_reports.iter().copied().filter(|it| self.member(*it).is_some());
+        recorded.into_iter().chain(reported).chain(silent).find(|other| *other != node)
+    }
+
     /// Returns the obstacle of one of the task's volumes and the name of that volume, or `None` if the volumes let the
     /// task start. Prefers an obstacle that needs a user's attention.
     pub fn task_obstacle<'a>(&'a self, task: &'a Task) -> Option<(&'a str, VolumeObstacle)> {
@@ -136,6 +145,13 @@ impl Store {
             "run `meshctl volume use {name} NODE` to continue with a node's copy, or `meshctl volume use --empty \
              {name}` to give up the data"
         );
+        let backups = self.backups();
+        let is_pending = backups.is_some_and(|it| it.pending.iter().any(|it| it.item.volume() == Some(name)));
+        let restore = if backups.is_some_and(|it| it.saved.contains_key(name)) {
+            format!("run `meshctl backup restore {name}` to continue with its last backup, or ")
+        } else {
+            String::new()
+        };
         let copies = || self.describe_copies(name, volume.and_then(|volume| volume.stamp));
         let text = match obstacle {
             VolumeObstacle::Unplaced => {
@@ -154,7 +170,10 @@ impl Store {
                 )
             }
             VolumeObstacle::NodeDown(node) => {
-                format!("is on node {}, which is down; wait for the node, or {remedy}", self.hostname(node))
+                format!(
+                    "is on node {}, which is down; {restore}wait for the node, or {remedy}",
+                    self.hostname(node)
+                )
             }
             VolumeObstacle::Unreported(node) => {
                 let node = self.hostname(node);
@@ -163,11 +182,12 @@ impl Store {
                      for the node, or run `meshctl node rm {node}` if it is lost"
                 )
             }
+            VolumeObstacle::Missing if is_pending => "has not been restored from the backup yet".to_owned(),
             VolumeObstacle::Missing => {
                 let last = volume.map(|volume| volume.last_node.as_str()).filter(|node| !node.is_empty());
                 let last = last.map(|node| format!(", and was last on {node}")).unwrap_or_default();
                 format!(
-                    "has no current copy{last}{}; let the node with the data join again, or {remedy}",
+                    "has no current copy{last}{}; {restore}let the node with the data join again, or {remedy}",
                     copies()
                 )
             }

@@ -40,7 +40,7 @@ impl Disk {
         if self.get(name).is_none() {
             self.copies.remove(name);
         }
-        let copy = VolumeCopy { state: CopyState::Current, stamp: None, scope: None };
+        let copy = VolumeCopy::new(CopyState::Current, None);
         self.copies.entry(name.to_owned()).or_insert(DiskCopy { copy, data: 0, attempt: None })
     }
 
@@ -115,7 +115,7 @@ impl Disk {
             return None;
         }
         let stamp = stamp.map(|stamp| Stamp { generation: 0, ..stamp });
-        let copy = VolumeCopy { state: CopyState::Moving, stamp, scope: None };
+        let copy = VolumeCopy::new(CopyState::Moving, stamp);
         self.copies.insert(name.to_owned(), DiskCopy { copy, data, attempt: Some(attempt) });
         Some(())
     }

@@ -128,6 +128,10 @@ impl DockerBackend for Daemon {
         Some(self.serving().ok()?.events)
     }
 
+    fn cgroup_parent(&self) -> String {
+        self.inner.config.cgroup_parent.clone()
+    }
+
     fn data_dir(&self) -> PathBuf {
         self.inner.config.data_dir.clone()
     }

@@ -39,6 +39,7 @@ pub mod logs;
 mod mutex;
 pub mod native;
 pub mod netns;
+pub mod restic;
 mod runtime;
 pub mod sockets;
 mod state_file;
@@ -58,8 +59,8 @@ pub use self::runtime::Runtime;
 /// Runs the helper process that `args` selects and returns its exit code, or returns `None` for a normal start.
 ///
 /// `args` includes the program name. The helpers are `PROGRAM shim`, `PROGRAM gate`, `PROGRAM init`,
-/// `PROGRAM debug`, `PROGRAM freeze` and `PROGRAM whoami`. The program names `whoami` and `/sbin/docker-init` also
-/// select a helper.
+/// `PROGRAM debug`, `PROGRAM freeze`, `PROGRAM restic` and `PROGRAM whoami`. The program names `whoami` and
+/// `/sbin/docker-init` also select a helper.
 ///
 /// Helpers are re-executions of the daemon's binary. A program that uses this crate must call this function at the
 /// start of `main`, before it spawns any thread.
@@ -76,6 +77,7 @@ pub fn run_reexec(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> 
         "debug" => Some(debug::helper::main(args)),
         "freeze" => Some(freezer::main(args)),
         "gate" => Some(docker::gate::main(args)),
+        "restic" => Some(restic::main(args)),
         "shim" => Some(native::shim::main(args)),
         "init" => Some(native::init::main(args)),
         "whoami" => Some(mesh_whoami::main(args)),

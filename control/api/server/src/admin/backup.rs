@@ -77,22 +77,31 @@ pub async fn restore(
         }
     };
     let passphrase = passphrase(&request.passphrase)?;
-    let store = blocking(move || {
-        Store::from_snapshot(&backup::decrypt(&file, &passphrase)?).map_err(|error| ApiError::Refused {
-            status: StatusCode::BAD_REQUEST,
-            message: format!("cannot read the backup: {error}"),
-        })
+    let store = blocking(move || decode_state(&backup::decrypt(&file, &passphrase)?)).await?;
+    start_cluster(&api, &request, store).await.map(JsonResponse)
+}
+
+pub fn decode_state(snapshot: &[u8]) -> Result<Store, ApiError> {
+    Store::from_snapshot(snapshot).map_err(|error| ApiError::Refused {
+        status: StatusCode::BAD_REQUEST,
+        message: format!("cannot read the backup: {error}"),
     })
-    .await?;
-    let request = validate(&request, store.clone())?;
-    let node = api.backend.restore(request).await?;
-    Ok(JsonResponse(RestoredCluster {
+}
+
+/// Starts a cluster from `store`, the state in a backup, with this node as its only manager.
+pub async fn start_cluster(
+    api: &AdminApi,
+    request: &RestoreRequest,
+    store: Store,
+) -> Result<RestoredCluster, ApiError> {
+    let node = api.backend.restore(validate(request, store.clone())?).await?;
+    Ok(RestoredCluster {
         node_id: node.to_string(),
         services: store.services().filter(|service| !service.spec.is_attachment()).count() as u64,
         networks: store.networks().count() as u64,
         secrets: store.secrets().iter().count() as u64,
         configs: store.configs().iter().count() as u64,
-    }))
+    })
 }
 
 /// Reads the JSON line and the backup file from the body of a restore request. If the file is not a backup, fails
@@ -152,7 +161,7 @@ fn passphrase(encoded: &str) -> Result<Vec<u8>, ApiError> {
 }
 
 /// Runs CPU-intensive `work` on the blocking thread pool.
-async fn blocking<T: Send + 'static>(
+pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     spawn_blocking(work)

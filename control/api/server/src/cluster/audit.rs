@@ -66,6 +66,11 @@ pub fn with_current_caller<F: Future>(work: F) -> impl Future<Output = F::Output
     CALLER.scope(CALLER.try_with(Clone::clone).unwrap_or_default(), work)
 }
 
+/// Attributes the changes that `work` makes to the leader itself.
+pub fn as_leader<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    CALLER.scope("leader@".to_owned(), work)
+}
+
 /// Appends audit records to `transaction` that describe its changes to `store`.
 pub fn add_records(store: &Store, transaction: &mut Transaction) {
     let records = mesh_convert::audit::records(store, transaction);

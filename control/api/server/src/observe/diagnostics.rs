@@ -81,7 +81,7 @@ pub(crate) async fn local(api: &ObserveApi, depth: Depth) -> Result<NodeReport, 
         let next = "restart meshd without that option";
         report.problems.push(Problem::new(ProblemKind::NodeFault, Severity::Advice, cause, next));
     }
-    Ok(NodeReport { clock: now(), ..report })
+    Ok(NodeReport { clock: now(), lacks_restic: mesh_runtime::restic::program().is_none(), ..report })
 }
 
 /// Returns a problem if a node's clock (`theirs`) is more than [`SKEW_MAX`] outside the time from the leader's request
@@ -124,7 +124,7 @@ fn name_peers(store: &Store, node: &Node, paths: &mut Vec<PeerPath>) {
 }
 
 /// Queries all nodes that are up. Fails unless this manager is part of a quorum.
-pub(super) async fn gather(api: &ObserveApi, depth: Depth) -> Result<Facts, ApiError> {
+pub(crate) async fn gather(api: &ObserveApi, depth: Depth) -> Result<Facts, ApiError> {
     let manager = api.cluster.manager()?;
     let store = &manager.read().await?;
     let up = store.nodes().filter(|node| !node.status.state.is_down_or_left());

@@ -109,16 +109,12 @@ pub(crate) async fn run(api: ObserveApi) {
     );
 }
 
-fn leader_store(api: &ObserveApi) -> Option<Store> {
-    api.cluster.manager().ok().filter(|it| it.peers().is_local_leader).map(|it| it.store())
-}
-
 async fn keep_checking(api: &ObserveApi, checked: &watch::Sender<()>) {
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        if leader_store(api).is_none() {
+        if api.cluster.leader_store().is_none() {
             *api.backend.monitor().lock() = Results::default();
         } else if let Err(error) = check(api).await {
             tracing::warn!(%error, "cannot check the cluster for problems");
@@ -165,10 +161,12 @@ async fn update(api: &ObserveApi, change: impl Fn(&Monitoring) -> Monitoring) ->
 
 /// Sends `text` to the stored receiver, and records the outcome. Returns whether the receiver has accepted it.
 async fn deliver(api: &ObserveApi, kind: ReceiverKind, mut stored: Monitoring, text: &str) -> bool {
-    let Some(url) = kind.url(&mut stored).take() else { return false };
+    let is_allowed = api.cluster.leader_store().is_some_and(|store| !store.is_rehearsal());
+    let Some(url) = kind.url(&mut stored).take().filter(|_| is_allowed) else { return false };
     let error = kind.send(&url, &api.cluster.info().hostname, text).await.err();
     // A user may have replaced the URL during the request.
-    if leader_store(api).is_none_or(|store| kind.url(&mut monitoring(&store)).as_ref() != Some(&url)) {
+    if api.cluster.leader_store().is_none_or(|store| kind.url(&mut monitoring(&store)).as_ref() != Some(&url))
+    {
         return false;
     }
     let monitor = api.backend.monitor();
@@ -181,7 +179,7 @@ async fn deliver(api: &ObserveApi, kind: ReceiverKind, mut stored: Monitoring, t
 
 async fn keep_notifying(api: &ObserveApi, mut checked: watch::Receiver<()>) {
     while checked.changed().await.is_ok() {
-        while let Some(stored) = leader_store(api).map(|store| monitoring(&store))
+        while let Some(stored) = api.cluster.leader_store().map(|store| monitoring(&store))
             && let Some(message) = Message::due(&stored)
             && deliver(api, ReceiverKind::Webhook, stored, &message.text).await
             && update(api, |stored| message.delivered(stored)).await
@@ -195,7 +193,7 @@ async fn keep_notifying(api: &ObserveApi, mut checked: watch::Receiver<()>) {
 async fn keep_beating(api: &ObserveApi, mut checked: watch::Receiver<()>) {
     let mut due = Instant::now();
     while checked.changed().await.is_ok() {
-        if let Some(store) = leader_store(api).filter(|_| due <= Instant::now())
+        if let Some(store) = api.cluster.leader_store().filter(|_| due <= Instant::now())
             && deliver(api, ReceiverKind::Heartbeat, monitoring(&store), "").await
         {
             due = Instant::now() + HEARTBEAT_PAUSE;

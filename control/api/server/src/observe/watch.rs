@@ -224,6 +224,7 @@ impl Watcher {
             | Change::Secret(_)
             | Change::Config(_)
             | Change::Revision(_)
+            | Change::Backups(_)
             | Change::Certificate(_)
             | Change::VolumeSet(_)
             | Change::Volume(_) => return None,

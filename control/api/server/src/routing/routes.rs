@@ -18,6 +18,7 @@ use super::route::Scope::{Filtered, OwnService, OwnStack, OwnTask, Public};
 use super::route::ServedBy::{Engine, Leader, TaskNode, ThisNode};
 use super::route::TaskOperation::{AnyState, Exec, Inspect, Remove, Running, Stop, Wait};
 use crate::admin::{backup, certificates, swarm, upgrade, users};
+use crate::backups;
 use crate::docker::containers::{self, archive, debug, exec, logs, port_forward, service_logs, stats};
 use crate::docker::engine::EngineRule::{
     AddVersions, CreateContainer, IfExec, IfLocalDriver, IfNetwork, IfPull, ListNetworks, Never,
@@ -204,6 +205,16 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(POST, "/mesh/v1/backup", backup::create, ThisNode).audited("backup", "cluster"),
     Route::new(GET, "/mesh/v1/backup/key", backup::key, Leader).audited("read-key", "cluster"),
     Route::new(POST, "/mesh/v1/restore", backup::restore, ThisNode).streams_body().audited("restore", "cluster"),
+    Route::new(GET, "/mesh/v1/backups", backups::settings::status, Leader),
+    Route::new(POST, "/mesh/v1/backups", backups::settings::set_up, Leader),
+    Route::new(DELETE, "/mesh/v1/backups", backups::settings::disable, Leader),
+    Route::new(POST, "/mesh/v1/backups/run", backups::settings::request_run, Leader),
+    Route::new(GET, "/mesh/v1/backups/snapshots", backups::restore::snapshots, Leader),
+    Route::new(POST, "/mesh/v1/backups/snapshots", backups::restore::snapshots_in, ThisNode),
+    Route::new(POST, "/mesh/v1/backups/volumes/{name}/restore", backups::restore::volume, Leader)
+        .repeatable_if(|_| false).audited("restore", "volume"),
+    Route::new(POST, "/mesh/v1/backups/restore", backups::restore::cluster, ThisNode).audited("restore", "cluster"),
+    Route::new(POST, "/mesh/v1/backups/confirm", backups::restore::confirm, Leader),
     Route::new(GET, "/mesh/v1/volumes", volumes::cluster::list, Leader).open_to(Viewer).verbatim(),
     Route::new(POST, "/mesh/v1/volumes/{name}/move", volumes::cluster::start_move, Leader),
     Route::new(POST, "/mesh/v1/volumes/{name}/use", volumes::cluster::use_copy, Leader),

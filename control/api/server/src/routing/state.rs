@@ -7,6 +7,7 @@ use tokio::sync::watch;
 
 use crate::admin::{AdminApi, AdminBackend};
 use crate::backend::Backend;
+use crate::backups::BackupApi;
 use crate::cluster::{ClusterApi, ClusterBackend};
 use crate::docker::DockerApi;
 use crate::docker::containers::debug;
@@ -65,5 +66,15 @@ impl FromRef<Api> for DockerApi {
 impl FromRef<Api> for ObserveApi {
     fn from_ref(api: &Api) -> Self {
         api.node.observe.clone()
+    }
+}
+
+impl FromRef<Api> for BackupApi {
+    fn from_ref(api: &Api) -> Self {
+        Self {
+            admin: AdminApi::from_ref(api),
+            docker: DockerApi::from_ref(api),
+            observe: ObserveApi::from_ref(api),
+        }
     }
 }

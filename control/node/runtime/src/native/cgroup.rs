@@ -22,6 +22,9 @@ use crate::task::kernel_pids_limit;
 /// Name of the child cgroup that the OCI runtime manages.
 pub const CONTAINER: &str = "container";
 
+/// Name of the cgroup for work that yields the CPU to the tasks. It is a sibling of their cgroups.
+const BACKGROUND: &str = "background";
+
 /// Period of the CPU bandwidth limit in microseconds. This is the kernel's and Docker's default.
 pub const CPU_PERIOD_US: u64 = 100_000;
 
@@ -133,14 +136,7 @@ impl Cgroups {
     pub fn create(&self, name: &str, resources: &Resources) -> Result<TaskCgroup, RuntimeError> {
         let task = self.task(name);
         task.groups().try_for_each(|group| create(group))?;
-        for parent in self.prefix.ancestors().collect::<Vec<_>>().into_iter().rev() {
-            let control = self.hierarchies.unified.join(parent).join("cgroup.subtree_control");
-            for controller in ["+cpu", "+memory", "+pids"] {
-                // Enable the controller for the child cgroups. Ignore errors, because the write fails if the controller
-                // belongs to a cgroup v1 hierarchy.
-                let _unavailable = fs::write(&control, controller);
-            }
-        }
+        self.enable_controllers();
         let legacy =
             |controller| Some(self.hierarchies.legacy_mount(controller)?.join(&self.prefix).join(name));
         match (cpu_quota_us(resources), legacy("cpu")) {
@@ -153,6 +149,30 @@ impl Cgroups {
             .child("shim");
         shim.groups().try_for_each(|group| create(group))?;
         Ok(shim)
+    }
+
+    fn enable_controllers(&self) {
+        for parent in self.prefix.ancestors().collect::<Vec<_>>().into_iter().rev() {
+            let control = self.hierarchies.unified.join(parent).join("cgroup.subtree_control");
+            for controller in ["+cpu", "+memory", "+pids"] {
+                // Enable the controller for the child cgroups. Ignore errors, because the write fails if the controller
+                // belongs to a cgroup v1 hierarchy.
+                let _unavailable = fs::write(&control, controller);
+            }
+        }
+    }
+
+    /// Moves this process into a cgroup with a tenth of a task's CPU weight.
+    pub fn join_background(&self) -> Result<(), RuntimeError> {
+        let (mount, file, weight) = match self.hierarchies.legacy_mount("cpu") {
+            Some(mount) => (mount, "cpu.shares", "102"),
+            None => (&self.hierarchies.unified, "cpu.weight", "10"),
+        };
+        let group = mount.join(&self.prefix).join(BACKGROUND);
+        create(&group)?;
+        self.enable_controllers();
+        write(&group.join(file), weight)?;
+        write(&group.join("cgroup.procs"), "0")
     }
 
     /// Limits all tasks together to seven eighths of the kernel's process limit. This reserves PIDs for meshd and the
@@ -184,7 +204,9 @@ impl Cgroups {
     /// Removes the parent cgroup of all tasks, and its ancestors, if they are empty.
     pub fn prune(&self) {
         for mount in self.mounts() {
-            for parent in self.prefix.ancestors().filter(|parent| !parent.as_os_str().is_empty()) {
+            for parent in
+                self.prefix.join(BACKGROUND).ancestors().filter(|parent| !parent.as_os_str().is_empty())
+            {
                 let _in_use = fs::remove_dir(mount.join(parent));
             }
         }

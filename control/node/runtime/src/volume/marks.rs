@@ -7,7 +7,7 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use mesh_core::object::{CopyState, Stamp};
 use mesh_core::spec::{Labels, MountSource};
@@ -63,6 +63,11 @@ impl Marks {
             );
             Some(Mark { attempt: Some(0), ..Mark::default() })
         })
+    }
+
+    /// Returns the time at which the volume `name` got its mark.
+    pub fn time(&self, name: &str) -> Option<SystemTime> {
+        self.file(name).metadata().and_then(|it| it.modified()).ok()
     }
 
     /// Durably marks a volume. On a full disk, reuses the space of the volume's previous mark or of its spare file.

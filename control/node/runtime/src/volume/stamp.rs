@@ -38,8 +38,9 @@ impl Volume {
             Some("stale") => CopyState::Stale,
             Some(_) => CopyState::Moving,
         };
-        let scope = Parsed::<VolumeValues>::from(self.spec.labels.clone()).parsed().scope;
-        VolumeCopy { state, stamp: self.stamp, scope }
+        let labels = Parsed::<VolumeValues>::from(self.spec.labels.clone());
+        let VolumeValues { scope, backup } = *labels.parsed();
+        VolumeCopy { state, stamp: self.stamp, scope, skips_backup: backup == Some(false) }
     }
 
     /// Durably replaces the copy's stamp. Blocking.
@@ -62,9 +63,8 @@ pub async fn report(volumes: &dyn Volumes) -> Result<VolumeReport, RuntimeError>
     });
     let marks = volumes.marks().clone();
     let removed = blocking(move || Ok(marks.removed())).await?;
-    let removed = removed.into_iter().map(|(name, stamp)| {
-        (name, VolumeCopy { state: CopyState::Removed, stamp: Some(stamp), scope: None })
-    });
+    let removed =
+        removed.into_iter().map(|(name, stamp)| (name, VolumeCopy::new(CopyState::Removed, Some(stamp))));
     let copies = removed.chain(listed.iter().map(|volume| (volume.spec.name.clone(), volume.copy())));
     Ok(VolumeReport { copies: copies.collect(), is_outdated: false })
 }

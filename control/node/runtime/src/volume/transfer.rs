@@ -16,7 +16,9 @@ use std::sync::Arc;
 use mesh_archive::volume::{Baseline, apply_changes, write_changes, write_signatures};
 use mesh_core::id::TaskId;
 use mesh_core::object::Stamp;
+use mesh_core::spec::Labels;
 
+pub use self::backup::backup;
 use self::passes::Pass;
 pub use self::restore::Restored;
 use self::space::Space;
@@ -90,11 +92,13 @@ impl NamedVolume {
         self.find().await?.ok_or_else(|| RuntimeError::NoSuchVolume { name: self.name.clone() })
     }
 
-    async fn get_or_create(&self) -> Result<Volume, RuntimeError> {
+    async fn get_or_create(&self, labels: Labels) -> Result<Volume, RuntimeError> {
         match self.find().await? {
             Some(volume) => Ok(volume),
             None => {
-                self.volumes.create(VolumeSpec { name: self.name.clone(), ..VolumeSpec::default() }).await
+                self.volumes
+                    .create(VolumeSpec { name: self.name.clone(), labels, ..VolumeSpec::default() })
+                    .await
             }
         }
     }
@@ -152,7 +156,8 @@ impl NamedVolume {
         if let Some(external) = self.find_any().await?.filter(|volume| !volume.spec.is_plain()) {
             return Ok((external.spec, 0));
         }
-        let volume = if id.stamp.is_some() { self.get().await? } else { self.get_or_create().await? };
+        let volume =
+            if id.stamp.is_some() { self.get().await? } else { self.get_or_create(Labels::new()).await? };
         if id.stamp.is_some_and(|stamp| !stamp.is_reached_by(&volume.copy())) {
             return Err(self.refuse("it is not the current copy"));
         }

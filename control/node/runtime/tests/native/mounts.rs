@@ -132,8 +132,11 @@ fn restore_stops_tasks_despite_error_after_exchange() {
             name: "data".to_owned(),
         };
         let empty = tar::Builder::new(Vec::new()).into_inner().expect("archive");
-        let error =
-            data.clone().restore(crate::images::stream_archive(empty), true).await.expect_err("restore");
+        let error = data
+            .clone()
+            .restore(crate::images::stream_archive(empty), [].into(), true)
+            .await
+            .expect_err("restore");
         assert!(error.to_string().contains("data.json"), "{error}");
         assert!(matches!(data.runtime.list().await[0].state, RunState::Exited { .. }));
     });

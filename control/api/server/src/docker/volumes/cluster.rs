@@ -11,17 +11,22 @@ use axum::response::{IntoResponse, Response};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mesh_api::mesh::{ClusterVolume, ClusterVolumes, VolumeMoveStatus, VolumeRestored};
+use mesh_convert::time_text;
+use mesh_core::backups::restore;
 use mesh_core::command::{Refusal, move_volume, record_volume, revive_tasks, share_volume, use_volume};
 use mesh_core::id::NodeId;
-use mesh_core::object::{NodeState, VolumeSet};
+use mesh_core::object::{Item, NodeState, VolumeSet};
 use mesh_core::store::{Store, VolumeObstacle};
+use mesh_core::time::Timestamp;
 use mesh_manager::node_clients::{RESPONSE_TIMEOUT, check_node_is_up};
 use mesh_rpc::clock::now;
 use mesh_rpc::proto::{Done, RestoredVolume, VolumeInfo, VolumeMessage, VolumeRequest};
+use mesh_runtime::images::transfer::{Receiver, channel};
 use mesh_runtime::volume::STALE_LABEL;
 use tokio::time::timeout;
 use tonic::Status;
 
+use super::node::archive_messages;
 use crate::cluster::ClusterApi;
 use crate::cluster::change::{commit, detach};
 use crate::cluster::nodes::NodeError;
@@ -161,11 +166,24 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<Json<ClusterVolumes>,
         if store.volume_obstacle(volume) == Some(VolumeObstacle::Missing) {
             let (name, node, scope) = (volume.name.clone(), String::new(), volume.scope.to_string());
             let (driver, status) = ("local".to_owned(), "missing".to_owned());
-            volumes.push(ClusterVolume { name, node, driver, scope, status, tasks: Vec::new() });
+            let last_backup = last_backup(&store, &name, &node);
+            volumes.push(ClusterVolume {
+                name,
+                node,
+                driver,
+                scope,
+                status,
+                last_backup,
+                ..ClusterVolume::default()
+            });
         }
     }
     volumes.sort_by(|one, other| (&one.name, &one.node).cmp(&(&other.name, &other.node)));
     Ok(Json(ClusterVolumes { volumes, warnings }))
+}
+
+fn last_backup(store: &Store, name: &str, hostname: &str) -> String {
+    store.backups().and_then(|it| it.saved_at(name, hostname)).map(time_text).unwrap_or_default()
 }
 
 fn show(store: &Store, node: NodeId, mut volume: VolumeInfo) -> ClusterVolume {
@@ -179,7 +197,11 @@ fn show(store: &Store, node: NodeId, mut volume: VolumeInfo) -> ClusterVolume {
     let status = status.or(doubt.map(str::to_owned)).or(failure);
     let users =
         store.node_tasks(node).filter(|task| task.should_run() && task.volumes.contains(&volume.name));
+    let stale_since =
+        Some(volume.stale_since).filter(|it| *it > 0).map(|it| Timestamp::ZERO + Duration::from_secs(it));
     ClusterVolume {
+        stale_since: stale_since.map(time_text).unwrap_or_default(),
+        last_backup: last_backup(store, &volume.name, &store.hostname(node)),
         tasks: users.map(|task| task.slot_name()).collect(),
         status: status.unwrap_or_else(|| "current".to_owned()),
         node: store.hostname(node),
@@ -320,61 +342,74 @@ pub async fn restore(
     params: Params,
     body: Body,
 ) -> Result<Json<VolumeRestored>, ApiError> {
-    let (messages, upload) = tokio::sync::mpsc::channel(1);
+    let (sender, archive) = channel();
     // Read the whole body even after a failure, so that the client can finish sending and receive the error.
     let read = async move {
         let mut parts = body.into_data_stream();
         while let Some(part) = parts.next().await {
             let Ok(data) = part else { return };
-            drop(messages.send(VolumeMessage { data: data.into(), ..VolumeMessage::default() }).await);
+            sender.send(data).await;
         }
-        drop(messages.send(VolumeMessage { end: true, ..VolumeMessage::default() }).await);
+        sender.end().await;
     };
     let restore = async move {
-        let replicated = api.cluster.manager()?;
-        let store = replicated.read().await?;
+        let store = api.cluster.manager()?.read().await?;
         let node = locate(&api, &store, &name, &params, "node").await?.ok_or_else(|| {
             conflict(format!(
                 "no reachable node has a current copy of volume {name}; select a node with --node"
             ))
         })?;
-        // Reject a restore during a move, unless the node with the current copy is down. That move cannot finish, so a
-        // restore may be the only way to recover the volume.
-        let is_moving =
-            |set: &VolumeSet| set.transfer.is_some() && check_node_is_up(&store, set.node).is_ok();
-        if store.volume_sets_named(&name).any(|set| is_moving(set)) {
-            return Err(conflict(format!("volume {name} is being moved; try again when the move has ended")));
-        }
-        let has_data_elsewhere = store.cluster_volume(&name).is_some_and(|volume| volume.stamp.is_some())
-            && store.volume_location(&name).is_some_and(|set| set.node != node);
-        if has_data_elsewhere && !params.flag("force") {
-            return Err(conflict(format!(
-                "volume {name} has data on another node; add --force to replace it"
-            )));
-        }
-        let request = Some(VolumeRequest { overwrite: params.flag("force"), ..request(&name) });
-        let first = stream::iter([VolumeMessage { request, ..VolumeMessage::default() }]);
-        let upload = first.chain(tokio_stream::wrappers::ReceiverStream::new(upload));
-        let RestoredVolume { stopped, previous, lacks_digest } =
-            api.cluster.node_client(&store, node, Duration::MAX)?.restore_volume(upload).await?.into_inner();
-        let inventory = Inventory::read(&api, &store).await;
-        let may_have_copy = |node| {
-            inventory.current(&name).chain(inventory.failures.iter().map(|it| it.0)).any(|it| it == node)
-        };
-        commit(replicated.as_ref(), |store, entropy| {
-            Ok(((), record_volume(store, &name, node, may_have_copy, now(), entropy)))
-        })
-        .await?;
-        let restarted = if stopped.is_empty() {
-            Vec::new()
-        } else {
-            commit(replicated.as_ref(), |store, entropy| {
-                Ok(revive_tasks(store, node, &stopped, now(), entropy))
-            })
-            .await?
-        };
-        Ok(Json(VolumeRestored { node: store.hostname(node), stopped, restarted, previous, lacks_digest }))
+        restore_onto(&api, &name, node, params.flag("force"), archive).await.map(Json)
     };
     // The stopped tasks must be restarted even if the client disconnects.
     tokio::join!(read, detach(restore)).1
+}
+
+/// Replaces the contents of the volume `name` on `node` with `archive`, and restarts the volume's tasks. Without `force`,
+/// fails if any node has or may have data in that volume.
+pub async fn restore_onto(
+    api: &ClusterApi,
+    name: &str,
+    node: NodeId,
+    force: bool,
+    archive: Receiver,
+) -> Result<VolumeRestored, ApiError> {
+    let replicated = api.cluster.manager()?;
+    let store = replicated.read().await?;
+    // Reject a restore during a move, unless the node with the current copy is down. That move cannot finish, so a
+    // restore may be the only way to recover the volume.
+    let is_moving = |set: &VolumeSet| set.transfer.is_some() && check_node_is_up(&store, set.node).is_ok();
+    if store.volume_sets_named(name).any(|set| is_moving(set)) {
+        return Err(conflict(format!("volume {name} is being moved; try again when the move has ended")));
+    }
+    if let Some(other) = store.other_holder(name, node).filter(|_| !force) {
+        return Err(conflict(format!(
+            "volume {name} has data on another node, {}, which may be newer; add --force to replace it",
+            store.hostname(other)
+        )));
+    }
+    let labels = store.volume_labels(name).into_iter().collect();
+    let volume = Some(VolumeInfo { name: name.to_owned(), labels, ..VolumeInfo::default() });
+    let request = Some(VolumeRequest { volume, overwrite: force, ..VolumeRequest::default() });
+    let first = stream::iter([VolumeMessage { request, ..VolumeMessage::default() }]);
+    let upload = first.chain(tokio_stream::StreamExt::map_while(archive_messages(archive), Result::ok));
+    let RestoredVolume { stopped, previous, lacks_digest } =
+        api.cluster.node_client(&store, node, Duration::MAX)?.restore_volume(upload).await?.into_inner();
+    let inventory = Inventory::read(api, &store).await;
+    let may_have_copy =
+        |node| inventory.current(name).chain(inventory.failures.iter().map(|it| it.0)).any(|it| it == node);
+    commit(replicated.as_ref(), |store, entropy| {
+        let mut transaction = record_volume(store, name, node, may_have_copy, now(), entropy);
+        let item = Item::Volume { name: name.to_owned(), host: None };
+        transaction.writes.extend(restore::record(store, &item, None, now()).writes);
+        Ok(((), transaction))
+    })
+    .await?;
+    let restarted = if stopped.is_empty() {
+        Vec::new()
+    } else {
+        commit(replicated.as_ref(), |store, entropy| Ok(revive_tasks(store, node, &stopped, now(), entropy)))
+            .await?
+    };
+    Ok(VolumeRestored { node: store.hostname(node), stopped, restarted, previous, lacks_digest })
 }

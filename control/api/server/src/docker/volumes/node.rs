@@ -1,15 +1,18 @@
 //! The volume calls of the `Node` gRPC service. They connect gRPC streams to [`NamedVolume`].
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::UNIX_EPOCH;
 
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use mesh_core::object::CopyState;
 use mesh_rpc::envelope::open;
 use mesh_rpc::proto::{RestoredVolume, VolumeInfo, VolumeList, VolumeMessage, VolumeRequest};
 use mesh_runtime::error::RuntimeError;
 use mesh_runtime::images::transfer::{Receiver, channel};
-use mesh_runtime::volume::VolumeSpec;
-use mesh_runtime::volume::transfer::{MoveId, NamedVolume, Restored};
+use mesh_runtime::volume::transfer::{self, MoveId, NamedVolume, Restored};
+use mesh_runtime::volume::{Volume, VolumeSpec};
 use tonic::{Status, Streaming};
 
 use crate::cluster::change::detach;
@@ -41,6 +44,7 @@ fn info(spec: VolumeSpec, size: u64) -> VolumeInfo {
         name: spec.name,
         labels: spec.labels.into_iter().collect(),
         size,
+        stale_since: 0,
     }
 }
 
@@ -61,25 +65,50 @@ async fn input(mut messages: Streaming<VolumeMessage>) -> Result<(VolumeRequest,
     Ok((request, receiver))
 }
 
-/// Runs `work` and streams its output, which arrives on `data`, as gRPC messages. The stream finishes with an end
-/// marker, or yields an error if `work` fails.
+fn end_marker() -> VolumeMessage {
+    VolumeMessage { end: true, ..VolumeMessage::default() }
+}
+
+/// Converts a byte stream to messages, without an end marker.
+fn data_messages(data: Receiver) -> impl Stream<Item = io::Result<VolumeMessage>> {
+    chunks(data).map_ok(|data| VolumeMessage { data: data.into(), ..VolumeMessage::default() })
+}
+
+/// Converts a byte stream to messages. An end marker follows only a complete stream.
+pub fn archive_messages(archive: Receiver) -> impl Stream<Item = io::Result<VolumeMessage>> {
+    data_messages(archive).chain(stream::iter([Ok(end_marker())]))
+}
+
+/// Runs `work` and streams `messages`, which are its output. Yields an error if `work` fails.
+fn with_work(
+    messages: impl Stream<Item = io::Result<VolumeMessage>> + Send + 'static,
+    work: impl Future<Output = Result<(), RuntimeError>> + Send + 'static,
+) -> Messages<VolumeMessage> {
+    // Ignore an error in the byte stream. It means that `work` has failed, and the error from `work` is more useful.
+    let messages = tokio_stream::StreamExt::map_while(messages, Result::ok).map(Ok);
+    let failure =
+        stream::once(detach(work)).filter_map(async |done| done.err().map(|error| Err(error.into())));
+    // Poll both streams together, because `messages` may never end after `work` has failed.
+    stream::select(messages, failure).boxed()
+}
+
+/// Runs `work` and streams its output, which arrives on `data`. An end marker confirms that `work` has succeeded.
 fn output(
     data: Receiver,
     work: impl Future<Output = Result<(), RuntimeError>> + Send + 'static,
 ) -> Messages<VolumeMessage> {
-    // Ignore an error in the byte stream. It means that `work` has failed, and the error from `work` is more useful.
-    let data = tokio_stream::StreamExt::map_while(chunks(data), Result::ok);
-    let data = data.map(|data| Ok(VolumeMessage { data: data.into(), ..VolumeMessage::default() }));
-    let failure =
-        stream::once(detach(work)).filter_map(async |done| done.err().map(|error| Err(error.into())));
-    let end = stream::iter([Ok(VolumeMessage { end: true, ..VolumeMessage::default() })]);
-    // Poll both streams together, because `data` may never end after `work` has failed.
-    stream::select(data, failure).chain(end).boxed()
+    with_work(data_messages(data), work).chain(stream::iter([Ok(end_marker())])).boxed()
 }
 
 pub async fn list(api: &DockerApi) -> Result<VolumeList, ApiError> {
-    let volumes = api.backend.volumes().list().await?;
-    Ok(VolumeList { volumes: volumes.into_iter().map(|volume| info(volume.spec, 0)).collect() })
+    let volumes = api.backend.volumes();
+    let describe = |volume: Volume| {
+        let marked =
+            (volume.copy().state == CopyState::Stale).then(|| volumes.marks().time(&volume.spec.name));
+        let stale_since = marked.flatten().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        VolumeInfo { stale_since: stale_since.map_or(0, |it| it.as_secs()), ..info(volume.spec, 0) }
+    };
+    Ok(VolumeList { volumes: volumes.list().await?.into_iter().map(describe).collect() })
 }
 
 pub async fn prepare_move(api: &DockerApi, request: &VolumeRequest) -> Result<VolumeInfo, ApiError> {
@@ -133,9 +162,19 @@ pub async fn stamp(api: &DockerApi, request: VolumeRequest) -> Result<(), ApiErr
 }
 
 pub async fn backup(api: &DockerApi, request: &VolumeRequest) -> Result<Messages<VolumeMessage>, ApiError> {
-    let (volume, (sender, archive)) = (volume(api, request)?, channel());
-    let found = volume.get().await?;
-    Ok(output(archive, volume.backup(found, sender)))
+    let first = volume(api, request)?;
+    let others = request.others.iter().map(|name| NamedVolume { name: name.clone(), ..first.clone() });
+    let (mut volumes, mut archives) = (Vec::new(), Vec::new());
+    for volume in [first.clone()].into_iter().chain(others) {
+        volume.get().await?;
+        let (sender, archive) = channel();
+        volumes.push((volume, sender));
+        archives.push(archive);
+    }
+    Ok(with_work(
+        stream::iter(archives).flat_map(archive_messages),
+        transfer::backup(volumes, request.is_current),
+    ))
 }
 
 pub async fn restore(
@@ -143,7 +182,9 @@ pub async fn restore(
     messages: Streaming<VolumeMessage>,
 ) -> Result<RestoredVolume, ApiError> {
     let (request, archive) = input(messages).await?;
-    let restored = detach(volume(api, &request)?.restore(archive, request.overwrite)).await;
+    let volume = volume(api, &request)?;
+    let labels = request.volume.unwrap_or_default().labels.into_iter().collect();
+    let restored = detach(volume.restore(archive, labels, request.overwrite)).await;
     api.backend.refresh_volumes();
     let Restored { stopped, previous, has_digest } = restored?;
     Ok(RestoredVolume { stopped, previous: previous.unwrap_or_default(), lacks_digest: !has_digest })

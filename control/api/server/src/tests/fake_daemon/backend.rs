@@ -163,6 +163,10 @@ impl DockerBackend for FakeDaemon {
         Some(self.events.clone())
     }
 
+    fn cgroup_parent(&self) -> String {
+        "mesh".to_owned()
+    }
+
     fn data_dir(&self) -> std::path::PathBuf {
         self.data_dir.path().to_owned()
     }

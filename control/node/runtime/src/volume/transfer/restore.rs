@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use mesh_archive::volume::read_tar;
+use mesh_core::spec::Labels;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::NamedVolume;
@@ -27,14 +28,19 @@ pub struct Restored {
 }
 
 impl NamedVolume {
-    /// Replaces the volume's contents with a tar archive, and creates the volume if necessary. Then stops the tasks
-    /// that were running with the old contents.
+    /// Replaces the volume's contents with a tar archive, and creates the volume with `labels` if necessary. Then stops
+    /// the tasks that were running with the old contents.
     ///
     /// Fails without changing anything if the archive is invalid. Unless `overwrite` is set, also fails if the volume
     /// has data, is in use, or is marked as stale or moving.
-    pub async fn restore(self, archive: Receiver, overwrite: bool) -> Result<Restored, RuntimeError> {
+    pub async fn restore(
+        self,
+        archive: Receiver,
+        labels: Labels,
+        overwrite: bool,
+    ) -> Result<Restored, RuntimeError> {
         let existed = self.find().await?.is_some();
-        let volume = self.get_or_create().await?;
+        let volume = self.get_or_create(labels).await?;
         self.check_replaceable(overwrite).await?;
         let (_lock, staging) = (Self::lock(&volume).await?, volume.mountpoint.with_file_name("_restore"));
         let replaced = self.replace(archive, &staging, &volume, overwrite).await;

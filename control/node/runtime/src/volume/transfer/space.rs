@@ -1,12 +1,17 @@
 //! Decides whether a copy of a volume fits on a disk.
 
+use std::cell::Cell;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use rustix::fs::statvfs;
 
 /// Maximum number of bytes that a copy must leave free. On a disk of less than 20 GB, the margin is 5% of its size.
 const MARGIN_MAX: u64 = 1_000_000_000;
+
+/// Time between two measurements of a [`MarginWatch`].
+const WATCH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The size and the free space of a file system, in bytes.
 pub struct Space {
@@ -29,6 +34,28 @@ impl Space {
             if self.free < size { String::new() } else { format!(" and must leave {reserved} MB free") };
         (self.free < size.saturating_add(margin))
             .then(|| format!("it needs {needed} MB{reserve}, but only {free} MB are free"))
+    }
+}
+
+/// A cheap check that a disk still has its margin, for use while a snapshot occupies the disk.
+pub struct MarginWatch {
+    path: PathBuf,
+    due: Cell<Instant>,
+}
+
+impl MarginWatch {
+    pub fn new(path: &Path) -> Self {
+        Self { path: path.to_owned(), due: Cell::new(Instant::now()) }
+    }
+
+    pub fn check(&self) -> io::Result<()> {
+        if Instant::now() < self.due.get() {
+            return Ok(());
+        }
+        self.due.set(Instant::now() + WATCH_INTERVAL);
+        let full =
+            || io::Error::other("the disk became nearly full, so the snapshot was deleted; free some space");
+        Space::of(&self.path)?.shortage(0, true).map_or(Ok(()), |_| Err(full()))
     }
 }
 

@@ -1,0 +1,301 @@
+//! The leader's loop, which performs the runs and fetches the items of a cluster restore.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use axum::body::Bytes;
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use mesh_core::backups::{self, Capture, Step, captures, expired_images, image_references, restore};
+use mesh_core::id::NodeId;
+use mesh_core::object::{BackupRun, Backups, Item, PendingItem, RepositoryCheck};
+use mesh_core::store::{Store, Transaction};
+use mesh_manager::image_finder;
+use mesh_manager::node_clients::RESPONSE_TIMEOUT;
+use mesh_rpc::clock::now;
+use mesh_rpc::proto::{SaveImageRequest, VolumeInfo, VolumeMessage, VolumeRequest};
+use mesh_runtime::images::normalize;
+use mesh_runtime::images::transfer::Receiver;
+use mesh_runtime::native::is_built_in;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+use super::BackupApi;
+use super::restic::{Restic, Written};
+use super::restore::fetch;
+use crate::admin::backup::blocking;
+use crate::cluster::audit::as_leader;
+use crate::cluster::change::commit;
+use crate::docker::volumes::cluster::restore_onto;
+use crate::error::{ApiError, conflict};
+
+/// Time between two decisions on a leader that has backups, and on all other nodes.
+const INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time limit for saving an image or the volumes of one task. It bounds how long a worker can hold up the run.
+const ITEM_TIMEOUT: Duration = Duration::from_hours(12);
+
+/// Performs the steps whenever this node is the leader. Never returns.
+pub async fn run(api: BackupApi) {
+    loop {
+        let Some(store) = api.docker.cluster.leader_store().filter(|it| it.backups().is_some()) else {
+            sleep(IDLE_INTERVAL).await;
+            continue;
+        };
+        if backups::next_step(&store, now()) != Step::Wait
+            && let Err(error) = as_leader(Box::pin(step(&api))).await
+        {
+            tracing::warn!(%error, "cannot advance the backups");
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+async fn step(api: &BackupApi) -> Result<(), ApiError> {
+    let manager = api.docker.cluster.manager()?;
+    let step = commit(manager.as_ref(), |store, _| {
+        let step = backups::next_step(store, now());
+        let transaction = match &step {
+            Step::Commit(transaction) | Step::Run(transaction) => transaction.clone(),
+            Step::Wait | Step::Restore(..) => Transaction::default(),
+        };
+        Ok((step, transaction))
+    });
+    let (step, store) = (step.await?, api.store().await?);
+    let Some(backups) = store.backups() else { return Ok(()) };
+    let restic = api.restic(&backups.repository);
+    match (step, &backups.running) {
+        (Step::Run(_), Some(run)) => {
+            let runner = Runner { api, restic, run: run.clone() };
+            while_leader(api, |backups| runner.is_current(backups), Box::pin(runner.perform())).await
+        }
+        (Step::Restore(pending, node), _) => {
+            while_leader(api, |_| true, Box::pin(restore_item(api, &restic, &pending, node))).await
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Runs `work`, and cancels it when this node is no longer the leader or `is_wanted` returns `false`.
+async fn while_leader(
+    api: &BackupApi,
+    is_wanted: impl Fn(&Backups) -> bool,
+    work: impl Future<Output = Result<(), ApiError>>,
+) -> Result<(), ApiError> {
+    let watch = async {
+        while api.docker.cluster.leader_store().is_some_and(|it| it.backups().is_some_and(|it| is_wanted(it)))
+        {
+            sleep(INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        result = work => result,
+        () = watch => Err(conflict("the leader or the repository has changed".to_owned())),
+    }
+}
+
+async fn restore_item(
+    api: &BackupApi,
+    restic: &Restic,
+    pending: &PendingItem,
+    node: NodeId,
+) -> Result<(), ApiError> {
+    let PendingItem { item, snapshot, .. } = pending;
+    let receive = async |archive| match item.volume() {
+        Some(name) => restore_onto(&api.cluster_api(), name, node, false, archive).await.map(drop),
+        None => receive_image(api, &item.name(), archive).await,
+    };
+    let error = fetch(restic, snapshot, item, receive).await.err().map(|error| error.to_string());
+    tracing::info!(%item, error, "restore from the backup has ended");
+    let record = |store: &Store, _: &mut dyn mesh_core::id::Entropy| {
+        Ok(((), restore::record(store, item, error.clone(), now())))
+    };
+    commit(api.docker.cluster.manager()?.as_ref(), record).await
+}
+
+async fn receive_image(api: &BackupApi, reference: &str, archive: Receiver) -> Result<(), ApiError> {
+    Ok(api.docker.backend.images().receive(archive, reference).await.map(drop)?)
+}
+
+/// One run.
+struct Runner<'a> {
+    api: &'a BackupApi,
+    restic: Restic,
+    run: BackupRun,
+}
+
+impl Runner<'_> {
+    fn is_current(&self, backups: &Backups) -> bool {
+        let identity = |run: &BackupRun| (run.number, run.started_at);
+        backups.running.as_ref().map(identity) == Some(identity(&self.run))
+    }
+
+    /// Changes the stored progress, unless the run has been ended.
+    async fn record(&self, change: impl Fn(&mut Backups) + Sync) -> Result<(), ApiError> {
+        commit(self.api.docker.cluster.manager()?.as_ref(), |store, _| {
+            let mut next = backups::configured(store)?.clone();
+            if self.is_current(&next) {
+                change(&mut next);
+            }
+            Ok(((), backups::put(store, next, now())))
+        })
+        .await
+    }
+
+    async fn record_error(&self, error: String) -> Result<(), ApiError> {
+        tracing::warn!(?error, "a step of the backup has failed");
+        self.record(|backups| backups.record_error(error.clone())).await
+    }
+
+    /// Performs the run. Fails only if its progress cannot be stored.
+    async fn perform(&self) -> Result<(), ApiError> {
+        tracing::info!(number = self.run.number, "backup started");
+        // No task is frozen for a repository that cannot be written.
+        if let Err(error) = self.restic.test().await {
+            self.record_error(error.to_string()).await?;
+        } else {
+            self.save_volumes().await?;
+            self.save_images_and_state().await?;
+            self.maintain().await?;
+        }
+        tracing::info!(number = self.run.number, "backup ended");
+        self.record(|backups| backups.end_run(now())).await
+    }
+
+    /// Makes the snapshots that `write` produces count, and records the outcome.
+    async fn save(
+        &self,
+        items: &[Item],
+        is_partial_run: bool,
+        write: impl Future<Output = Result<Vec<Written>, ApiError>>,
+    ) -> Result<(), ApiError> {
+        let save = async {
+            let late = |_| conflict(format!("it took more than {} hours", ITEM_TIMEOUT.as_secs() / 3600));
+            let written = timeout(ITEM_TIMEOUT, write).await.map_err(late)??;
+            self.restic.complete(&written, is_partial_run).await?;
+            Ok::<u64, ApiError>(written.iter().map(|it| it.data_added).sum())
+        };
+        match save.await {
+            Ok(added) => self.record(|backups| backups.record_saved(items, added)).await,
+            Err(error) => {
+                let names: Vec<_> = items.iter().map(Item::to_string).collect();
+                self.record_error(format!("cannot save {}: {error}", names.join(" and "))).await
+            }
+        }
+    }
+
+    async fn save_volumes(&self) -> Result<(), ApiError> {
+        let mut attempted = BTreeSet::new();
+        // A run can take hours, during which volumes move.
+        loop {
+            let store = self.api.store().await?;
+            let is_new = |it: &Capture| it.items.iter().any(|item| !attempted.contains(item));
+            let Some(capture) = captures(&store).into_iter().find(is_new) else { return Ok(()) };
+            self.save(&capture.items, false, self.write_volumes(&store, &capture)).await?;
+            attempted.extend(capture.items);
+        }
+    }
+
+    async fn write_volumes(&self, store: &Store, capture: &Capture) -> Result<Vec<Written>, ApiError> {
+        let node = capture.node.clone().map_err(conflict)?;
+        let mut names = capture.items.iter().filter_map(Item::volume).map(str::to_owned);
+        let volume = names.next().map(|name| VolumeInfo { name, ..VolumeInfo::default() });
+        let request =
+            VolumeRequest { volume, others: names.collect(), is_current: true, ..VolumeRequest::default() };
+        let mut client = self.api.docker.cluster.node_client(store, node, RESPONSE_TIMEOUT)?;
+        let mut messages = client.backup_volume(request).await?.into_inner().peekable();
+        // Taking the snapshots can take longer than a transfer may stall.
+        if let Some(Err(status)) = std::pin::Pin::new(&mut messages).peek().await {
+            return Err(status.clone().into());
+        }
+        let mut written = Vec::new();
+        for item in &capture.items {
+            let data = archive(&mut messages, store.hostname(node));
+            written.push(self.restic.write(item, self.run.started_at, data).await?);
+        }
+        Ok(written)
+    }
+
+    /// Saves one moment of the store after the images that it needs.
+    async fn save_images_and_state(&self) -> Result<(), ApiError> {
+        let store = self.api.store().await?;
+        let references = image_references(&store).into_iter().filter(|it| !is_built_in(it));
+        let wanted: Vec<_> = references.filter_map(|it| Some((it, normalize(it).ok()?))).collect();
+        let clients = self.api.docker.cluster.node_clients().ok_or(ApiError::NotManager)?;
+        let located =
+            image_finder::locate(&clients, &store, wanted.iter().map(|it| it.1.clone()).collect()).await;
+        for (reference, normalized) in wanted {
+            let found = located.images.iter().find(|it| it.reference == normalized);
+            // An image that no node has can only come from a registry.
+            if found.map_or(located.is_incomplete, |it| !it.is_from_registry) {
+                let (item, nodes) =
+                    (Item::Image(reference.to_owned()), found.iter().flat_map(|it| &it.node_ids));
+                let write = self.write_image(&store, &item, nodes.filter_map(|it| it.parse().ok()).collect());
+                self.save(std::slice::from_ref(&item), false, write).await?;
+            }
+        }
+        let progress = backups::configured(&self.api.store().await?)?.clone();
+        let is_partial_run = progress.running.as_ref().is_none_or(|run| !run.errors.is_empty());
+        let write = async {
+            let snapshot = blocking(move || Ok(backups::state_to_save(store, progress))).await?;
+            let data = stream::iter([Ok(snapshot.into())]);
+            Ok(vec![self.restic.write(&Item::State, self.run.started_at, data).await?])
+        };
+        self.save(&[Item::State], is_partial_run, write).await
+    }
+
+    /// Saves an image from one of `nodes`. Prefers a manager, because nothing verifies a worker's archive until a restore.
+    async fn write_image(
+        &self,
+        store: &Store,
+        item: &Item,
+        nodes: Vec<NodeId>,
+    ) -> Result<Vec<Written>, ApiError> {
+        let node = nodes.into_iter().max_by_key(|id| store.node(*id).is_some_and(|it| it.manager.is_some()));
+        let node = node.ok_or_else(|| conflict("a node that may have it did not respond".to_owned()))?;
+        let request = SaveImageRequest { reference: item.name(), known_layers: Vec::new() };
+        let pieces =
+            self.api.docker.cluster.node_client(store, node, ITEM_TIMEOUT)?.save_image(request).await?;
+        let data =
+            pieces.into_inner().map_ok(|piece| piece.data.into()).map_err(|it| it.message().to_owned());
+        Ok(vec![self.restic.write(item, self.run.started_at, data).await?])
+    }
+
+    /// Checks the repository if that is due. Deletes old backups unless the check has failed.
+    async fn maintain(&self) -> Result<(), ApiError> {
+        let store = self.api.store().await?;
+        let backups = backups::configured(&store)?;
+        if let Some(check) = backups.due_check(now()) {
+            let result = self.restic.check(check.part).await;
+            let check = RepositoryCheck { has_failed: result.is_err(), ..check };
+            self.record(|backups| backups.last_check = Some(check.clone())).await?;
+            if let Err(error) = result {
+                return self
+                    .record_error(format!("the check of the repository has not passed: {error}"))
+                    .await;
+            }
+        }
+        let delete = async {
+            self.restic.apply_retention(&backups.settings).await?;
+            self.restic
+                .prune(|all| expired_images(&store, all).into_iter().map(|it| it.id.clone()).collect())
+                .await
+        };
+        match delete.await {
+            Ok(()) => Ok(()),
+            Err(error) => self.record_error(format!("cannot delete old backups: {error}")).await,
+        }
+    }
+}
+
+/// Returns the data of the next archive in `messages`. Yields an error unless the archive's end marker arrives.
+fn archive(
+    messages: impl Stream<Item = Result<VolumeMessage, Status>>,
+    hostname: String,
+) -> impl Stream<Item = Result<Bytes, String>> {
+    let messages = messages.chain(stream::iter([Err(Status::unavailable("the transfer was interrupted"))]));
+    let data = messages.try_take_while(|message| std::future::ready(Ok(!message.end)));
+    data.map_ok(|message| message.data.into())
+        .map_err(move |status| format!("node {hostname}: {}", status.message()))
+}

@@ -1,0 +1,227 @@
+//! Handlers that list the snapshots, and restore a volume or the whole cluster.
+
+use std::time::Duration;
+
+use axum::Json as JsonResponse;
+use axum::extract::State;
+use axum::http::StatusCode;
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use mesh_api::backup::{BackupSnapshot, ClusterRestoreRequest, ClusterRestored, RepositoryAccess};
+use mesh_api::mesh::{RestoreRequest, VolumeRestored};
+use mesh_convert::backup as convert;
+use mesh_core::backups::restore::{self, Rehearsal, Source};
+use mesh_core::backups::{self, Snapshot};
+use mesh_core::command::Refusal;
+use mesh_core::id::NodeId;
+use mesh_core::object::{Item, OriginalNode, Volume};
+use mesh_core::store::{SNAPSHOT_MAX, Store};
+use mesh_rpc::MANAGEMENT_PORT;
+use mesh_rpc::clock::now;
+use mesh_rpc::entropy::SystemEntropy;
+use mesh_runtime::images::transfer::{Receiver, channel};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::BackupApi;
+use super::restic::Restic;
+use crate::admin::backup::{blocking, decode_state, start_cluster};
+use crate::cluster::change::{commit, detach};
+use crate::docker::volumes::cluster::restore_onto;
+use crate::error::{ApiError, conflict};
+use crate::http::extract::{Json, Params, Path};
+use crate::http::transfer::chunks;
+
+/// Timeout for connecting to a node of the original cluster.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Passes the file in a snapshot to `receive`, which must fail if the file is incomplete.
+pub(super) async fn fetch<T, F: Future<Output = Result<T, ApiError>>>(
+    restic: &Restic,
+    snapshot: &str,
+    item: &Item,
+    receive: impl FnOnce(Receiver) -> F,
+) -> Result<T, ApiError> {
+    let (sender, receiver) = channel();
+    match tokio::join!(restic.read(snapshot, item, sender), receive(receiver)) {
+        (Err(cause), Err(_)) => Err(ApiError::Refused {
+            status: StatusCode::BAD_GATEWAY,
+            message: format!("cannot read the backup of {item}, so nothing was changed: {cause}"),
+        }),
+        (_, result) => result,
+    }
+}
+
+async fn list(restic: Restic) -> Result<JsonResponse<Vec<BackupSnapshot>>, ApiError> {
+    Ok(JsonResponse(restic.snapshots().await?.into_iter().map(convert::snapshot).collect()))
+}
+
+fn find<'a>(all: &'a [Snapshot], id: &str, kind: &str) -> Result<&'a Snapshot, ApiError> {
+    let found = all.iter().find(|it| it.id == id && it.item.kind() == kind);
+    found.ok_or_else(|| ApiError::NotFound { kind: "snapshot", reference: id.to_owned() })
+}
+
+/// Handles `GET /mesh/v1/backups/snapshots`.
+///
+/// Returns an array with a `BackupSnapshot` for each complete snapshot in the cluster's repository, oldest first. It
+/// includes the snapshots of other clusters.
+pub async fn snapshots(State(api): State<BackupApi>) -> Result<JsonResponse<Vec<BackupSnapshot>>, ApiError> {
+    list(api.restic(&backups::configured(&api.store().await?)?.repository)).await
+}
+
+/// Handles `POST /mesh/v1/backups/snapshots`.
+///
+/// Lists the snapshots in the repository that the body describes, which is a `RepositoryAccess`. The node need not be in a
+/// cluster.
+pub async fn snapshots_in(
+    State(api): State<BackupApi>,
+    Json(access): Json<RepositoryAccess>,
+) -> Result<JsonResponse<Vec<BackupSnapshot>>, ApiError> {
+    list(api.restic(&convert::repository(&access)?)).await
+}
+
+/// Handles `POST /mesh/v1/backups/volumes/{name}/restore`.
+///
+/// Replaces the contents of a volume with the snapshot whose ID is `snapshot`, and returns a `VolumeRestored`. The
+/// parameter `node` selects the node. A volume that has data or is in use needs `force`.
+pub async fn volume(
+    State(api): State<BackupApi>,
+    Path(name): Path,
+    params: Params,
+) -> Result<JsonResponse<VolumeRestored>, ApiError> {
+    if !Volume::is_valid_name(&name) {
+        return Err(ApiError::field("name", format!("{name:?} is not a valid name of a volume")));
+    }
+    let restic = api.restic(&backups::configured(&api.store().await?)?.repository);
+    let all = restic.snapshots().await?;
+    let Snapshot { id, item, .. } = find(&all, params.text("snapshot"), "volume")?.clone();
+    let node = target(&api.store().await?, &name, &item, params.text("node"))?;
+    // The stopped tasks must be restarted even if the client disconnects.
+    detach(async move {
+        let cluster = api.cluster_api();
+        let receive = |archive| restore_onto(&cluster, &name, node, params.flag("force"), archive);
+        fetch(&restic, &id, &item, receive).await.map(JsonResponse)
+    })
+    .await
+}
+
+/// Returns the node onto which `item` is restored as the volume `name`.
+fn target(store: &Store, name: &str, item: &Item, selected: &str) -> Result<NodeId, ApiError> {
+    let is_pending = store.backups().is_some_and(|it| it.pending.iter().any(|it| it.item == *item));
+    let found = match item {
+        _ if !selected.is_empty() => Some(store.find_node(selected).map_err(Refusal::from)?.id),
+        Item::Volume { host: Some(host), .. } if !is_pending => {
+            store.find_node(host).ok().map(|node| node.id)
+        }
+        _ if store.volume(name).is_none() => {
+            restore::target(store, item.volume()).or(restore::target(store, None))
+        }
+        _ => restore::target(store, Some(name)),
+    };
+    found.ok_or_else(|| conflict(format!("no node is suitable for volume {name}; select one with --node")))
+}
+
+/// Handles `POST /mesh/v1/backups/restore`.
+///
+/// Starts a cluster from a repository, with this node as its only manager, and returns a `ClusterRestored`. The body is a
+/// `ClusterRestoreRequest`. The node must not be in a cluster. `GET /mesh/v1/backups` shows the remaining images and
+/// volumes.
+pub async fn cluster(
+    State(api): State<BackupApi>,
+    Json(request): Json<ClusterRestoreRequest>,
+) -> Result<JsonResponse<ClusterRestored>, ApiError> {
+    let ClusterRestoreRequest { repository, snapshot, keep_nodes, mut node } = request;
+    let restic = api.restic(&convert::repository(&repository)?);
+    let rehearsal = (!keep_nodes).then(|| rehearse(&mut node)).transpose()?;
+    let mut snapshots = restic.snapshots().await?;
+    let Snapshot { cluster, at, .. } = find(&snapshots, &snapshot, "state")?.clone();
+    snapshots.retain(|it| it.cluster == cluster);
+    let encoded = fetch(&restic, &snapshot, &Item::State, read_state).await?;
+    let state = blocking(move || decode_state(&encoded)).await?;
+    if rehearsal.is_some() {
+        check_no_volumes(&api, &state).await?;
+    }
+    let source = Source { repository: &restic.repository, at, snapshots: &snapshots };
+    let (state, omitted) = restore::prepare(state, source, rehearsal, &mut SystemEntropy);
+    let pending = backups::configured(&state)?.pending.iter().map(convert::pending).collect();
+    Ok(JsonResponse(ClusterRestored {
+        cluster: start_cluster(&api.admin, &node, state).await?,
+        pending,
+        omitted,
+    }))
+}
+
+/// Makes `node` take over the only node of a rehearsal.
+fn rehearse(node: &mut RestoreRequest) -> Result<Rehearsal, ApiError> {
+    if !node.replace_node.is_empty() || !node.remove_nodes.is_empty() {
+        return Err(ApiError::field(
+            "KeepNodes",
+            "a rehearsal has none of the old nodes to replace or remove",
+        ));
+    }
+    let availability = mesh_convert::node::availability(&node.availability)?;
+    let id = NodeId::new(&mut SystemEntropy);
+    (node.replace_node, node.availability) = (id.to_string(), "pause".to_owned());
+    Ok(Rehearsal { node: id, availability, worker_port: MANAGEMENT_PORT })
+}
+
+async fn read_state(file: Receiver) -> Result<Vec<u8>, ApiError> {
+    let (mut chunks, mut state) = (std::pin::pin!(chunks(file)), Vec::new());
+    while let Some(chunk) = chunks.next().await {
+        state.extend(chunk.map_err(|error| conflict(error.to_string()))?);
+        if state.len() > SNAPSHOT_MAX {
+            return Err(ApiError::TooLarge { limit: SNAPSHOT_MAX });
+        }
+    }
+    Ok(state)
+}
+
+/// Fails if this machine has one of the volumes in `state`, because that copy may be newer than the backup.
+async fn check_no_volumes(api: &BackupApi, state: &Store) -> Result<(), ApiError> {
+    let local = api.docker.backend.volumes().list().await?.into_iter().map(|it| it.spec.name);
+    let known: Vec<_> = local.filter(|name| state.volume(name).is_some()).collect();
+    if known.is_empty() {
+        return Ok(());
+    }
+    Err(conflict(format!(
+        "this machine has volumes of the cluster, which may be newer than the backup: {}; to continue with them, add \
+         --keep-nodes --replace-node NODE, or delete them with `meshctl volume rm`",
+        known.join(", ")
+    )))
+}
+
+/// Handles `POST /mesh/v1/backups/confirm`.
+///
+/// Ends a rehearsal, so that the cluster replaces its original. Without `force`, fails if the restore is incomplete or a
+/// node of the original accepts connections.
+pub async fn confirm(State(api): State<BackupApi>, params: Params) -> Result<StatusCode, ApiError> {
+    let (store, force) = (api.store().await?, params.flag("force"));
+    restore::confirm(&store, force, now())?;
+    let alive = if force { Vec::new() } else { running_originals(&store).await };
+    if !alive.is_empty() {
+        return Err(conflict(format!(
+            "these nodes of the original cluster are still running, and may have newer data: {}; shut them down, or \
+             restore again with --keep-nodes to take them over. If other machines have these addresses now, add --force",
+            alive.join(", ")
+        )));
+    }
+    commit(api.docker.cluster.manager()?.as_ref(), |store, _| {
+        Ok(((), restore::confirm(store, force, now())?))
+    })
+    .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn running_originals(store: &Store) -> Vec<String> {
+    let originals = store.backups().into_iter().flat_map(|it| it.original_nodes.iter().flatten());
+    let foreign: Vec<_> =
+        originals.filter(|it| store.nodes().all(|node| node.status.addr != it.addr.ip())).collect();
+    let probe = async |OriginalNode { hostname, addr, .. }: &OriginalNode| {
+        timeout(CONNECT_TIMEOUT, TcpStream::connect(addr))
+            .await
+            .ok()?
+            .ok()
+            .map(|_| format!("{hostname} ({addr})"))
+    };
+    join_all(foreign.into_iter().map(probe).collect::<Vec<_>>()).await.into_iter().flatten().collect()
+}

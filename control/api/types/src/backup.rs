@@ -1,0 +1,173 @@
+//! Backups to a restic repository. All times are in RFC 3339 format, and are empty if they do not apply.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::mesh::{RestoreRequest, RestoredCluster};
+
+/// The location of a restic repository and its credentials. No response contains them.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RepositoryAccess {
+    /// The repository in restic's notation, such as `s3:https://s3.example.com/bucket`.
+    pub location: String,
+    /// The password with which restic encrypts the repository.
+    pub password: String,
+    /// The environment variables from which restic reads the storage's credentials, such as `AWS_ACCESS_KEY_ID`.
+    pub variables: BTreeMap<String, String>,
+    /// The private key for SFTP, without a passphrase.
+    #[serde(rename = "SSHKey")]
+    pub ssh_key: String,
+    /// The SFTP server's public keys, in the format of ssh's file `known_hosts`.
+    #[serde(rename = "SSHKnownHosts")]
+    pub ssh_known_hosts: String,
+}
+
+/// The body of a request that sets backups up. A field that is null keeps its value or gets its default.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackupSetup {
+    /// A `RepositoryAccess`.
+    pub repository: Option<RepositoryAccess>,
+    /// A cron expression, or `manual`. The default is `0 3 * * *`.
+    pub schedule: Option<String>,
+    /// The time zone of the schedule. The default is `UTC`.
+    pub time_zone: Option<String>,
+    /// Number of days whose last backup is kept. The default is 7.
+    pub keep_daily: Option<u16>,
+    /// Number of weeks whose last backup is kept. The default is 4.
+    pub keep_weekly: Option<u16>,
+    /// Number of months whose last backup is kept. The default is 6.
+    pub keep_monthly: Option<u16>,
+}
+
+/// The settings and the progress of the backups.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackupStatus {
+    /// The repository's location, without any password.
+    pub repository: String,
+    /// A cron expression, or `manual`.
+    pub schedule: String,
+    /// The time zone of the schedule.
+    pub time_zone: String,
+    /// Number of days whose last backup is kept.
+    pub keep_daily: u16,
+    /// Number of weeks whose last backup is kept.
+    pub keep_weekly: u16,
+    /// Number of months whose last backup is kept.
+    pub keep_monthly: u16,
+    /// The time of the next scheduled or repeated run.
+    pub next_run: String,
+    /// The `BackupRun` in progress, or null.
+    pub running: Option<BackupRun>,
+    /// The last `BackupRun` that has ended, or null.
+    pub last_run: Option<BackupRun>,
+    /// Whether the cluster is a restored copy that no user has confirmed.
+    pub is_rehearsal: bool,
+    /// Whether the restore of the cluster keeps this node paused.
+    pub is_holding_node: bool,
+    /// One `PendingRestore` for each image and volume that the restore of the cluster has yet to fetch.
+    pub pending: Vec<PendingRestore>,
+    /// The warnings about a request that has changed the settings.
+    pub warnings: Vec<String>,
+}
+
+/// One attempt to back up the whole cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackupRun {
+    /// The position among the cluster's runs, counted from 1.
+    pub number: u64,
+    /// The start of the run, which identifies its backup.
+    pub started_at: String,
+    /// Number of volumes that have been saved.
+    pub volumes: u32,
+    /// Number of images that have been saved.
+    pub images: u32,
+    /// Size in bytes of the data that the repository did not have yet, before compression.
+    pub added: u64,
+    /// A message for each step that has failed.
+    pub errors: Vec<String>,
+}
+
+/// An image or a volume that the restore of the cluster has yet to fetch.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PendingRestore {
+    /// A description, such as `volume shop_data`.
+    pub item: String,
+    /// The time of its backup.
+    pub saved_at: String,
+    /// The reason why the restore has failed or must wait, or an empty string.
+    pub obstacle: String,
+}
+
+/// A restic snapshot with a complete copy of the cluster's state, an image or a volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackupSnapshot {
+    /// restic's ID of the snapshot.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The ID of the cluster that wrote the snapshot.
+    #[serde(rename = "ClusterID")]
+    pub cluster_id: String,
+    /// The start of the run.
+    pub time: String,
+    /// `state`, `image` or `volume`.
+    pub kind: String,
+    /// An image's reference, or a volume's name. A volume with node scope has the name `NAME@HOSTNAME`.
+    pub name: String,
+    /// Whether the snapshot has the state, and its run has saved everything else.
+    pub ends_complete_run: bool,
+}
+
+/// The body of a request that restores a cluster from a repository.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ClusterRestoreRequest {
+    /// A `RepositoryAccess`.
+    pub repository: RepositoryAccess,
+    /// The ID of a snapshot of the state.
+    pub snapshot: String,
+    /// Whether the restored cluster takes over the nodes that have survived. Otherwise it is a rehearsal.
+    pub keep_nodes: bool,
+    /// A `RestoreRequest` without a passphrase.
+    pub node: RestoreRequest,
+}
+
+/// A cluster that has been started from a repository.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ClusterRestored {
+    /// A `RestoredCluster`.
+    pub cluster: RestoredCluster,
+    /// One `PendingRestore` for each image and volume that the leader now fetches.
+    pub pending: Vec<PendingRestore>,
+    /// The names of the volumes that had data, and that a rehearsal does not fetch.
+    pub omitted: Vec<String>,
+}
+
+impl RepositoryAccess {
+    /// Returns whether the kind of storage in the location reads its credentials from the variable `name`.
+    pub fn reads_variable(&self, name: &str) -> bool {
+        let prefixes: &[&str] = match self.location.split_once(':').map_or("", |(scheme, _)| scheme) {
+            "s3" => &["AWS_"],
+            "b2" => &["B2_"],
+            "azure" => &["AZURE_"],
+            "gs" => &["GOOGLE_"],
+            "swift" => &["OS_", "ST_"],
+            "rest" => &["RESTIC_REST_"],
+            _ => &[],
+        };
+        prefixes.iter().any(|prefix| name.starts_with(prefix))
+    }
+}
+
+/// Returns the password in a repository's `location`, such as `rest:https://user:password@host`.
+pub fn password_in(location: &str) -> Option<&str> {
+    let (user, _) = location.split_once("://")?.1.rsplit_once('@')?;
+    Some(user.split_once(':')?.1).filter(|password| !password.is_empty())
+}

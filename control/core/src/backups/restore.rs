@@ -1,0 +1,257 @@
+//! Restores a cluster from a repository.
+//!
+//! [`prepare`] edits the state from the backup, which [`restore_cluster`](crate::command::restore_cluster) then starts
+//! like any other backup. The state lists the images and volumes to fetch, and the restored cluster's leader fetches them.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::contents::host;
+use super::snapshots::newest;
+use super::{Snapshot, Step, captures, check_not_restoring, configured, image_references, put};
+use crate::id::{Entropy, NodeId, VolumeId};
+use crate::label::Labels;
+use crate::object::{Backups, Item, Node, NodeState, OriginalNode, PendingItem, Repository, Stamp, Volume};
+use crate::refusal::Refusal;
+use crate::spec::{Availability, Role};
+use crate::store::{Change, Delta, Store, Transaction, VolumeObstacle, Write};
+use crate::text::{MESSAGE_MAX, sanitize_text};
+use crate::time::Timestamp;
+
+/// Time after which the restore of an image is repeated. That of a volume is not, because it may have filled the disk.
+const IMAGE_RETRY_DELAY: Duration = Duration::from_mins(1);
+
+/// The backup from which a cluster is restored.
+#[derive(Debug, Clone, Copy)]
+pub struct Source<'a> {
+    pub repository: &'a Repository,
+    /// The time of the state's snapshot.
+    pub at: Timestamp,
+    /// All snapshots of the cluster.
+    pub snapshots: &'a [Snapshot],
+}
+
+/// The first node of a rehearsal.
+#[derive(Debug, Clone, Copy)]
+pub struct Rehearsal {
+    pub node: NodeId,
+    /// The availability that the node gets once it has the data.
+    pub availability: Availability,
+    /// The port on which the original's workers are assumed to listen.
+    pub worker_port: u16,
+}
+
+/// Returns the state of a backup with the items that the restored cluster must fetch. Also returns the volumes with data
+/// that it will not fetch.
+///
+/// Without a `rehearsal`, the nodes stay and keep their volumes. With one, a single node replaces them all.
+pub fn prepare(
+    mut store: Store,
+    source: Source<'_>,
+    rehearsal: Option<Rehearsal>,
+    entropy: &mut dyn Entropy,
+) -> (Store, Vec<String>) {
+    let old = store.backups().cloned();
+    let mut backups = old.as_deref().cloned().unwrap_or_default();
+    let latest = Timestamp(u64::MAX);
+    let pending = |item: Item, limit| {
+        let found = newest(source.snapshots, &item, limit)?;
+        Some(PendingItem { item, snapshot: found.id.clone(), saved_at: found.at, failure: None })
+    };
+    let images = image_references(&store).into_iter().map(|it| Item::Image(it.to_owned()));
+    backups.pending =
+        images.filter_map(|it| pending(it.clone(), source.at).or_else(|| pending(it, latest))).collect();
+    let mut omitted = Vec::new();
+    if let Some(rehearsal) = rehearsal {
+        // A run that was interrupted after the last state has newer volumes.
+        let is_latest = newest(source.snapshots, &Item::State, latest).is_some_and(|it| it.at == source.at);
+        let limit = if is_latest { latest } else { source.at };
+        for (name, items) in volumes_with_data(&store) {
+            let found = items.iter().find_map(|item| pending(item.clone(), limit));
+            let is_found = |item: &&Item| found.as_ref().is_some_and(|it| it.item == **item);
+            omitted.extend(items.iter().filter(|it| !is_found(it)).map(Item::name));
+            if found.is_some() {
+                rename_identity(&mut store, &name, entropy);
+            }
+            backups.pending.extend(found);
+        }
+        backups.held_node = Some((rehearsal.node, rehearsal.availability));
+        backups.original_nodes = Some(replace_nodes(&mut store, rehearsal));
+    }
+    // The state was saved during its run, whose remaining steps are unknown.
+    backups.end_run(source.at);
+    let backups =
+        Backups { repository: source.repository.clone(), retry_at: None, requested: None, ..backups };
+    store.apply_change(Change::Backups(Delta { old, new: Some(backups.into()) }));
+    (store, omitted)
+}
+
+/// Returns each volume that has data, with its copies. The copies of a volume with node scope are those that tasks used.
+fn volumes_with_data(store: &Store) -> Vec<(String, Vec<Item>)> {
+    let saved: Vec<_> = captures(store).into_iter().flat_map(|it| it.items).collect();
+    let items = |volume: &Volume| {
+        let name = &volume.name;
+        let hosts = store.volume_hosts(name).into_iter().map(|node| Some(host(&store.hostname(node))));
+        let mut items: Vec<_> = hosts.map(|host| Item::Volume { name: name.clone(), host }).collect();
+        items.retain(|item| saved.contains(item));
+        items.extend(volume.stamp.map(|_| Item::Volume { name: name.clone(), host: None }));
+        items.sort_unstable();
+        items
+    };
+    let mut all: Vec<_> = store.volumes().map(|it| (it.name.clone(), items(it))).collect();
+    all.sort_unstable();
+    all
+}
+
+/// Gives the volume `name` a new identity. If an old node joins later, its copy is then a different volume. It would
+/// otherwise be marked as stale, although it is newer than the backup.
+fn rename_identity(store: &mut Store, name: &str, entropy: &mut dyn Entropy) {
+    let Some(old) = store.cluster_volume(name).cloned() else { return };
+    let stamp = Some(Stamp { id: VolumeId::new(entropy), generation: 1 });
+    let new = Some(Arc::new(Volume { stamp, ..Volume::clone(&old) }));
+    store.apply_change(Change::Volume(Delta { old: Some(old), new }));
+}
+
+/// Deletes all nodes, and returns them. Adds a node with all their labels, which the restoring machine takes over. The
+/// labels of the nodes with volumes take precedence.
+fn replace_nodes(store: &mut Store, rehearsal: Rehearsal) -> Vec<OriginalNode> {
+    let mut nodes: Vec<_> = store.nodes().cloned().collect();
+    nodes.sort_by_key(|node| store.node_volume_sets(node.id).count());
+    let all_labels = nodes.iter().flat_map(|node| node.spec.labels.to_map());
+    let labels: Labels = all_labels.filter(|(key, _)| !key.starts_with("mesh.")).collect();
+    for node in &nodes {
+        store.apply_change(Change::Node(Delta { old: Some(node.clone()), new: None }));
+    }
+    if let Some(template) = nodes.last() {
+        let mut node = Node { id: rehearsal.node, manager: None, ..Node::clone(template) };
+        (node.spec.name, node.spec.labels) = (None, labels.into());
+        node.status.assigned_number = None;
+        store.apply_change(Change::Node(Delta { old: None, new: Some(node.into()) }));
+    }
+    let original = |node: &Arc<Node>| OriginalNode {
+        id: node.id,
+        hostname: node.description.hostname.clone(),
+        addr: node
+            .manager
+            .as_ref()
+            .map_or(SocketAddr::new(node.status.addr, rehearsal.worker_port), |it| it.addr),
+    };
+    nodes.iter().filter(|node| node.status.state != NodeState::Disconnected).map(original).collect()
+}
+
+/// Returns the next step of a restore, or `None` if no step is possible now.
+pub(super) fn next_step(store: &Store, backups: &Backups, now: Timestamp) -> Option<Step> {
+    let mut next = backups.clone();
+    next.pending.retain(|it| is_needed(store, &it.item));
+    if next.pending.len() < backups.pending.len() {
+        return Some(Step::Commit(put(store, next, now)));
+    }
+    let is_due = |it: &&PendingItem| {
+        let is_image = it.item.volume().is_none();
+        it.failure.as_ref().is_none_or(|(at, _)| is_image && *at + IMAGE_RETRY_DELAY <= now)
+    };
+    let mut due = backups.pending.iter().filter(is_due);
+    if let Some((item, node)) = due.find_map(|it| Some((it, target(store, it.item.volume())?))) {
+        return Some(Step::Restore(item.clone(), node));
+    }
+    let (id, availability) = next.held_node.take()?;
+    let paused = store.node(id).filter(|node| node.spec.availability == Availability::Pause);
+    // A task would start with an empty volume if that volume has node scope.
+    if paused.is_some_and(|node| !has_reported(node) || backups.pending.iter().any(|it| it.failure.is_some()))
+    {
+        return None;
+    }
+    let mut transaction = put(store, next, now);
+    if let Some(mut node) = paused.map(|it| Node::clone(it)) {
+        node.spec.availability = availability;
+        transaction.writes.push(Write::update(node.into()));
+    }
+    Some(Step::Commit(transaction))
+}
+
+/// Returns whether a pending item is still missing. A user may have restored it, or given it up.
+fn is_needed(store: &Store, item: &Item) -> bool {
+    match item {
+        Item::State => false,
+        Item::Image(reference) => image_references(store).contains(reference.as_str()),
+        Item::Volume { name, host } => store.volume(name).is_some_and(|volume| {
+            let obstacle = store.volume_obstacle(volume);
+            host.is_some()
+                || matches!(obstacle, Some(VolumeObstacle::Missing | VolumeObstacle::Unreported(_)))
+        }),
+    }
+}
+
+fn has_reported(node: &Node) -> bool {
+    node.status.state == NodeState::Ready
+        && !node.description.volumes.as_ref().is_some_and(|it| it.is_outdated)
+}
+
+/// Returns the node onto which `volume` is restored unless the user selects one, or `None` if no node may run its services.
+/// Prefers the volume's own node, and then that of the volumes that its services also mount.
+///
+/// Without a volume, returns any manager that is ready. The leader itself receives the images.
+pub fn target(store: &Store, volume: Option<&str>) -> Option<NodeId> {
+    let mut ready = store.nodes().filter(|node| has_reported(node));
+    let Some(name) = volume.map(str::to_owned) else {
+        return ready.find(|node| node.spec.role == Role::Manager).map(|node| node.id);
+    };
+    let group = store.volume_group([&name]);
+    let services: Vec<_> = store.volume_owners(&name).into_values().chain(group.services.values()).collect();
+    let held = store.backups().and_then(|it| it.held_node).map(|(node, _)| node);
+    let has = |node: &Node, name: &str| store.volume_sets_named(name).any(|set| set.node == node.id);
+    let is_suitable = |node: &Node| {
+        (node.spec.availability == Availability::Active || held == Some(node.id))
+            && services.iter().all(|it| it.spec.task.placement.admits(node))
+    };
+    let rank = |node: &&Arc<Node>| {
+        let neighbours = group.names.iter().filter(|name| has(node, name)).count();
+        (has(node, &name), neighbours, held == Some(node.id))
+    };
+    ready.filter(|node| has(node, &name) || is_suitable(node)).max_by_key(rank).map(|node| node.id)
+}
+
+/// Builds the transaction that records the result of restoring `item`. Any restore of a volume completes its pending item.
+pub fn record(store: &Store, item: &Item, mut error: Option<String>, now: Timestamp) -> Transaction {
+    let Some(mut next) = store.backups().map(|it| Backups::clone(it)) else { return Transaction::default() };
+    let is_same = |it: &PendingItem| {
+        it.item == *item || item.volume().is_some_and(|name| it.item.volume() == Some(name))
+    };
+    match &mut error {
+        Some(error) => {
+            sanitize_text(error, MESSAGE_MAX);
+            next.pending
+                .iter_mut()
+                .filter(|it| is_same(it))
+                .for_each(|it| it.failure = Some((now, error.clone())));
+        }
+        None => next.pending.retain(|it| !is_same(it)),
+    }
+    put(store, next, now)
+}
+
+/// Builds the transaction that ends a rehearsal. The scheduled jobs skip the runs that were due until now.
+///
+/// Fails if the restore is incomplete, unless `force` gives up the remaining items.
+pub fn confirm(store: &Store, force: bool, now: Timestamp) -> Result<Transaction, Refusal> {
+    let backups = configured(store)?;
+    if !store.is_rehearsal() && backups.pending.is_empty() {
+        let reason = "this cluster is not a rehearsal, so there is nothing to confirm".to_owned();
+        return Err(Refusal::BackupConflict { reason });
+    } else if !force {
+        check_not_restoring(backups)?;
+    }
+    let next = Backups {
+        original_nodes: None,
+        pending: Vec::new(),
+        scheduled_since: now,
+        next_run: backups.settings.time_after(now),
+        ..backups.clone()
+    };
+    let mut transaction = put(store, next, now);
+    let idle = store.services().filter(|it| store.is_rehearsal() && it.is_idle());
+    let jobs = idle.filter_map(|it| it.with_restored_schedule(store, now));
+    transaction.writes.extend(jobs.map(|job| Write::update(job.into())));
+    Ok(transaction)
+}

@@ -1,0 +1,305 @@
+//! Tests the runs and the restore of a cluster, on virtual time.
+
+use super::restore::{Rehearsal, Source};
+use super::*;
+use crate::command::record_volume;
+use crate::id::ServiceId;
+use crate::object::{CopyState, TaskState};
+use crate::secret::SecretString;
+use crate::spec::{Availability, Mount, MountSource, ServiceMode, ServiceSpec};
+use crate::store::VolumeObstacle;
+use crate::testing::{Seeded, VirtualCluster, service_spec, volume};
+
+const MINUTE: Duration = Duration::from_mins(1);
+const DAY: Duration = Duration::from_hours(24);
+
+fn repository(location: &str) -> Repository {
+    Repository {
+        location: SecretString::new(location),
+        password: SecretString::new("hunter2"),
+        ..Repository::default()
+    }
+}
+
+fn cluster() -> VirtualCluster {
+    let mut cluster = VirtualCluster::new(3, 1);
+    cluster
+        .commit(&set_up(&cluster.store, repository("/a"), BackupSettings::default(), cluster.now).unwrap())
+        .unwrap();
+    cluster
+}
+
+fn stored(cluster: &VirtualCluster) -> Backups {
+    configured(&cluster.store).unwrap().clone()
+}
+
+fn edit(cluster: &mut VirtualCluster, change: impl FnOnce(&mut Backups)) {
+    let mut next = stored(cluster);
+    change(&mut next);
+    cluster.commit(&put(&cluster.store, next, cluster.now)).unwrap();
+}
+
+/// Commits the steps that are due at `now`, and returns the trigger of the run that then begins.
+fn begin(cluster: &mut VirtualCluster, now: Timestamp) -> Option<Trigger> {
+    loop {
+        match next_step(&cluster.store, now) {
+            Step::Commit(transaction) => cluster.commit(&transaction).unwrap(),
+            Step::Run(transaction) => {
+                cluster.commit(&transaction).unwrap();
+                return stored(cluster).running.map(|run| run.trigger);
+            }
+            Step::Wait | Step::Restore(..) => return None,
+        }
+    }
+}
+
+fn with_volumes(name: &str, host: &str, volumes: &[&str]) -> ServiceSpec {
+    let mut spec = service_spec(name, 1);
+    spec.task.placement.constraints.push(format!("node.labels.{host}==yes").parse().unwrap());
+    let mounts = volumes.iter().map(|name| Mount { target: format!("/{name}"), ..volume(name) });
+    spec.task.container.options.mounts.extend(mounts);
+    spec
+}
+
+/// Starts a service on the node with the `number` in the spec's constraint.
+fn start(cluster: &mut VirtualCluster, number: u128, spec: ServiceSpec) -> ServiceId {
+    let label = (format!("n{number}"), "yes".to_owned());
+    cluster.update_node(NodeId::from_bits(number), |node| node.labels.extend([label])).unwrap();
+    let id = cluster.create_service(spec).unwrap();
+    cluster.run_for(MINUTE);
+    id
+}
+
+fn outline(store: &Store) -> Vec<String> {
+    let describe = |it: Capture| {
+        let names: Vec<_> = it.items.iter().map(Item::name).collect();
+        format!("{} {}", names.join("+"), it.node.map_or_else(|reason| reason, |node| store.hostname(node)))
+    };
+    let mut all: Vec<_> = captures(store).into_iter().map(describe).collect();
+    all.sort();
+    all
+}
+
+#[test]
+fn interrupted_run_is_recorded_and_repeated_once() {
+    let mut cluster = cluster();
+    let due = stored(&cluster).next_run.unwrap();
+    assert_eq!(begin(&mut cluster, due - MINUTE), None);
+    assert_eq!(begin(&mut cluster, due), Some(Trigger::Schedule));
+    assert_eq!(begin(&mut cluster, due + MINUTE), None);
+    assert!(stored(&cluster).last_run.unwrap().errors[0].contains("interrupted"));
+    assert_eq!(begin(&mut cluster, due + MINUTE + RETRY_DELAY), Some(Trigger::Retry));
+    assert_eq!(begin(&mut cluster, due + MINUTE * 30), None);
+    assert_eq!(begin(&mut cluster, due + DAY - MINUTE), None);
+    assert_eq!(stored(&cluster).overdue_since(due + OVERDUE_AFTER - MINUTE), None);
+    assert_eq!(stored(&cluster).overdue_since(due + OVERDUE_AFTER), Some(due));
+
+    assert_eq!(begin(&mut cluster, due + DAY * 3), Some(Trigger::Schedule));
+    edit(&mut cluster, |it| it.end_run(due + DAY * 3));
+    assert_eq!((stored(&cluster).overdue_since(due + DAY * 4), stored(&cluster).retry_at), (None, None));
+}
+
+#[test]
+fn clock_that_was_ahead_does_not_stop_backups() {
+    let mut cluster = cluster();
+    let due = stored(&cluster).next_run.unwrap();
+    begin(&mut cluster, due + DAY * 365);
+    edit(&mut cluster, |it| it.end_run(due + DAY * 365));
+    assert_eq!(begin(&mut cluster, due - MINUTE), None);
+    assert_eq!(begin(&mut cluster, due), Some(Trigger::Schedule));
+}
+
+#[test]
+fn failed_check_is_repeated_with_the_same_data() {
+    let mut cluster = cluster();
+    let now = stored(&cluster).next_run.unwrap();
+    begin(&mut cluster, now);
+    let due_after = |part, has_failed, age| {
+        let last_check = Some(RepositoryCheck { at: now - age, part, has_failed });
+        Backups { last_check, ..stored(&cluster) }.due_check(now).map(|it| it.part)
+    };
+    assert_eq!(due_after(Some(3), false, DAY * 6), None);
+    assert_eq!(due_after(Some(3), false, DAY * 7), Some(Some(4)));
+    assert_eq!(due_after(Some(CHECK_PARTS), false, DAY * 7), Some(Some(1)));
+    assert_eq!(due_after(Some(3), true, MINUTE), Some(Some(3)));
+    assert_eq!(due_after(None, true, MINUTE), Some(None));
+}
+
+#[test]
+fn setup_rejects_bad_schedules_and_forgets_another_repository() {
+    let mut cluster = cluster();
+    for (schedule, time_zone) in [("often", "UTC"), ("0 0 30 2 *", "UTC"), ("@daily", "Mars")] {
+        let settings =
+            BackupSettings { schedule: schedule.into(), time_zone: time_zone.into(), ..Default::default() };
+        assert!(
+            set_up(&cluster.store, repository("/a"), settings, cluster.now).is_err(),
+            "{schedule} {time_zone}"
+        );
+    }
+    edit(&mut cluster, |it| it.saved.extend([("data".to_owned(), Timestamp(1))]));
+    for (location, saved) in [("/a", 1), ("/b", 0)] {
+        let settings = BackupSettings { keep_daily: 3, ..Default::default() };
+        cluster
+            .commit(&set_up(&cluster.store, repository(location), settings, cluster.now).unwrap())
+            .unwrap();
+        assert_eq!(stored(&cluster).saved.len(), saved);
+    }
+}
+
+#[test]
+fn volumes_of_connected_tasks_are_captured_together() {
+    let mut cluster = cluster();
+    start(&mut cluster, 2, with_volumes("one", "n2", &["aa", "bb"]));
+    start(&mut cluster, 2, with_volumes("two", "n2", &["bb", "cc"]));
+    start(&mut cluster, 2, with_volumes("three", "n2", &["dd"]));
+    let mut cached = with_volumes("four", "n3", &["cache", "ee"]);
+    if let MountSource::Volume { labels, .. } = &mut cached.task.container.options.mounts[0].source {
+        *labels = [(label::BACKUP.to_owned(), "off".to_owned())].into();
+    }
+    start(&mut cluster, 3, cached);
+    start(
+        &mut cluster,
+        3,
+        ServiceSpec { mode: ServiceMode::Global, ..with_volumes("five", "n3", &["logs"]) },
+    );
+    assert_eq!(outline(&cluster.store), ["aa+bb+cc n2", "dd n2", "ee n3", "logs@n3 n3"]);
+
+    cluster.disk(NodeId::from_bits(2)).get("dd").unwrap().copy.skips_backup = true;
+    cluster.silence(NodeId::from_bits(3));
+    cluster.run_for(MINUTE * 5);
+    assert_eq!(outline(&cluster.store), ["aa+bb+cc n2", "ee node n3 is down", "logs@n3 n3"]);
+}
+
+fn snapshot(item: Item, day: u32) -> Snapshot {
+    let (id, at) = (format!("{}{day}", item.name()), Timestamp::ZERO + DAY * day);
+    Snapshot { id, cluster: String::new(), at, item, ends_complete_run: false }
+}
+
+fn data(name: &str) -> Item {
+    Item::Volume { name: name.to_owned(), host: None }
+}
+
+#[test]
+fn image_expires_with_its_last_backup_unless_it_is_in_use() {
+    let mut cluster = cluster();
+    cluster.create_service(service_spec("web", 1)).unwrap();
+    let image = |reference: &str, day| snapshot(Item::Image(reference.to_owned()), day);
+    let all = [
+        image("old:1", 1),
+        image("old:1", 2),
+        image("mesh/whoami:1", 1),
+        image("mesh/whoami:1", 3),
+        snapshot(data("gone"), 1),
+        snapshot(Item::State, 2),
+    ];
+    let expired: Vec<_> = expired_images(&cluster.store, &all).into_iter().map(|it| &it.id).collect();
+    assert_eq!(expired, ["old:11", "mesh/whoami:11"]);
+}
+
+/// Replaces the cluster with a rehearsal of the state of `day` on a new node. Returns the omitted volumes.
+fn rehearse(cluster: &mut VirtualCluster, snapshots: &[Snapshot], day: u32) -> Vec<String> {
+    let state = Store::from_snapshot(&state_to_save(cluster.store.clone(), stored(cluster))).unwrap();
+    assert_eq!(state.backups().unwrap().repository, Repository::default());
+    // The virtual cluster restores on the machine of node 1, so that node must have been wiped.
+    let node = NodeId::from_bits(1);
+    let rehearsal = Rehearsal { node, availability: Availability::Active, worker_port: 2377 };
+    let source = Source { repository: &repository("/a"), at: Timestamp::ZERO + DAY * day, snapshots };
+    let (state, omitted) = restore::prepare(state, source, Some(rehearsal), &mut Seeded(7));
+    [2, 3].map(NodeId::from_bits).into_iter().for_each(|old| cluster.silence(old));
+    cluster.restore(&state);
+    cluster.update_node(node, |spec| spec.availability = Availability::Pause).unwrap();
+    omitted
+}
+
+/// Performs the steps of a restore for a minute. The restore of the volume `failing` fails.
+fn fetch_items(cluster: &mut VirtualCluster, failing: &str) {
+    for _ in 0..60 {
+        cluster.run_for(Duration::from_secs(1));
+        match next_step(&cluster.store, cluster.now) {
+            Step::Commit(transaction) => cluster.commit(&transaction).unwrap(),
+            Step::Restore(PendingItem { item, .. }, node) => {
+                let error = (item.name() == failing).then(|| "damaged".to_owned());
+                cluster.commit(&restore::record(&cluster.store, &item, error.clone(), cluster.now)).unwrap();
+                if let Some(name) = item.volume().filter(|_| error.is_none()) {
+                    cluster.disk(node).get_or_create(name).data = 73;
+                    let recorded =
+                        record_volume(&cluster.store, name, node, |_| false, cluster.now, &mut Seeded(9));
+                    cluster.commit(&recorded).unwrap();
+                }
+            }
+            step => assert_eq!(step, Step::Wait),
+        }
+    }
+}
+
+#[test]
+fn rehearsal_starts_no_task_without_its_data() {
+    let mut cluster = cluster();
+    let db = start(&mut cluster, 2, with_volumes("db", "n2", &["data"]));
+    let files = start(&mut cluster, 3, with_volumes("files", "n3", &["files"]));
+    let new = start(&mut cluster, 3, with_volumes("new", "n3", &["new"]));
+    let snapshots = [snapshot(Item::State, 1), snapshot(data("data"), 1), snapshot(data("files"), 1)];
+    assert_eq!(rehearse(&mut cluster, &snapshots, 1), ["new"]);
+    assert_eq!(cluster.store.nodes().count(), 1);
+
+    fetch_items(&mut cluster, "files");
+    assert_eq!([db, files, new].map(|it| cluster.running(it)), [0, 0, 0]);
+    assert!(restore::confirm(&cluster.store, false, cluster.now).is_err());
+    assert!(request_run(&cluster.store, Trigger::User, cluster.now).is_err());
+    assert!(disable(&cluster.store, cluster.now).is_err());
+
+    cluster.commit(&restore::confirm(&cluster.store, true, cluster.now).unwrap()).unwrap();
+    fetch_items(&mut cluster, "");
+    assert_eq!([db, files, new].map(|it| cluster.running(it)), [1, 0, 0]);
+    let starts = &cluster.disk(NodeId::from_bits(1)).starts;
+    assert_eq!(
+        starts.iter().map(|(_, name, data)| (name.as_str(), *data)).collect::<Vec<_>>(),
+        [("data", 73)]
+    );
+    assert_eq!(
+        cluster.store.volume_obstacle(cluster.store.volume("files").unwrap()),
+        Some(VolumeObstacle::Missing)
+    );
+}
+
+#[test]
+fn old_node_that_joins_after_a_restore_keeps_its_newer_copy() {
+    let mut cluster = cluster();
+    let db = start(&mut cluster, 2, with_volumes("db", "n2", &["data"]));
+    rehearse(&mut cluster, &[snapshot(Item::State, 1), snapshot(data("data"), 1)], 1);
+    fetch_items(&mut cluster, "");
+    let node = cluster.rejoin(NodeId::from_bits(2), crate::testing::join_request(4));
+    cluster.run_for(MINUTE);
+    assert_eq!(cluster.running(db), 1);
+    assert_eq!(cluster.disk(node).get("data").unwrap().copy.state, CopyState::Current);
+}
+
+#[test]
+fn older_backup_is_restored_with_the_volumes_of_its_time() {
+    let snapshots = [1, 3].map(|day| snapshot(Item::State, day)).into_iter();
+    let snapshots: Vec<_> = snapshots.chain([1, 2, 4].map(|day| snapshot(data("data"), day))).collect();
+    for (day, expected) in [(1, "data1"), (3, "data4")] {
+        let mut cluster = cluster();
+        start(&mut cluster, 2, with_volumes("db", "n2", &["data"]));
+        rehearse(&mut cluster, &snapshots, day);
+        assert_eq!(stored(&cluster).pending[0].snapshot, expected);
+    }
+}
+
+#[test]
+fn rehearsal_runs_no_scheduled_job_until_it_is_confirmed() {
+    let mut cluster = cluster();
+    let mut spec = service_spec("mail", 1);
+    spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+    spec.labels.extend([(label::SCHEDULE.to_owned(), "@hourly".to_owned())]);
+    let job = cluster.create_service(spec).unwrap();
+    rehearse(&mut cluster, &[], 1);
+    fetch_items(&mut cluster, "");
+    cluster.run_for(DAY + MINUTE);
+    assert_eq!(next_step(&cluster.store, cluster.now), Step::Wait);
+    cluster.commit(&restore::confirm(&cluster.store, false, cluster.now).unwrap()).unwrap();
+    cluster.run_for(Duration::from_secs(5));
+    assert_eq!(cluster.store.service_tasks(job).count(), 0);
+    cluster.run_for(MINUTE * 61);
+    assert!(cluster.store.service_tasks(job).any(|task| task.status.state >= TaskState::Running));
+}

@@ -1,0 +1,238 @@
+//! The settings and the progress of the backups to a restic repository. [`crate::backups`] advances them.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+
+use minicbor::{Decode, Encode};
+
+use super::Meta;
+use crate::id::NodeId;
+use crate::secret::SecretString;
+use crate::spec::Availability;
+use crate::time::Timestamp;
+
+/// The cluster's backups. The object exists once a user has set them up. Workers never receive it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Backups {
+    #[n(0)]
+    pub meta: Meta,
+    #[n(1)]
+    pub repository: Repository,
+    #[n(2)]
+    pub settings: BackupSettings,
+    /// The time from which the current schedule applies.
+    #[n(3)]
+    pub scheduled_since: Timestamp,
+    #[n(4)]
+    pub next_run: Option<Timestamp>,
+    /// The time at which a failed run is repeated once.
+    #[n(5)]
+    pub retry_at: Option<Timestamp>,
+    /// The run that a user has requested, until it begins.
+    #[n(6)]
+    pub requested: Option<Trigger>,
+    /// The run in progress.
+    #[n(7)]
+    pub running: Option<BackupRun>,
+    /// The last run that has ended.
+    #[n(8)]
+    pub last_run: Option<BackupRun>,
+    /// The start of the last run without errors.
+    #[n(9)]
+    pub succeeded_at: Option<Timestamp>,
+    /// The time of the last complete backup of each volume, by [`Item::name`].
+    #[n(10)]
+    pub saved: BTreeMap<String, Timestamp>,
+    #[n(11)]
+    pub last_check: Option<RepositoryCheck>,
+    /// The part of a cluster restore that has not happened yet.
+    #[n(12)]
+    pub pending: Vec<PendingItem>,
+    /// The node that is paused until the pending items are restored, and its availability after that.
+    #[n(13)]
+    pub held_node: Option<(NodeId, Availability)>,
+    /// The nodes of the original cluster, while this cluster is a rehearsal of its restore.
+    #[n(14)]
+    pub original_nodes: Option<Vec<OriginalNode>>,
+}
+
+/// The location of a restic repository, and everything that is needed to open it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Repository {
+    /// The value of `RESTIC_REPOSITORY`, which can contain a password.
+    #[n(0)]
+    pub location: SecretString,
+    #[n(1)]
+    pub password: SecretString,
+    /// The environment variables with the storage's credentials.
+    #[n(2)]
+    pub variables: BTreeMap<String, SecretString>,
+    /// The private key for SFTP, or an empty string.
+    #[n(3)]
+    pub ssh_key: SecretString,
+    /// The contents of ssh's file `known_hosts`, or an empty string.
+    #[n(4)]
+    pub ssh_known_hosts: SecretString,
+}
+
+/// The schedule and the retention of the backups.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct BackupSettings {
+    /// A value of the label `mesh.schedule`.
+    #[n(0)]
+    pub schedule: String,
+    /// A value of the label `mesh.schedule-timezone`.
+    #[n(1)]
+    pub time_zone: String,
+    #[n(2)]
+    pub keep_daily: u16,
+    #[n(3)]
+    pub keep_weekly: u16,
+    #[n(4)]
+    pub keep_monthly: u16,
+}
+
+impl Default for BackupSettings {
+    fn default() -> Self {
+        let (schedule, time_zone) = ("0 3 * * *".to_owned(), "UTC".to_owned());
+        Self { schedule, time_zone, keep_daily: 7, keep_weekly: 4, keep_monthly: 6 }
+    }
+}
+
+/// The reason for a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Trigger {
+    #[n(0)]
+    Schedule,
+    /// The previous run has failed.
+    #[n(1)]
+    Retry,
+    #[n(2)]
+    User,
+    /// A user has requested a run that also reads all data in the repository.
+    #[n(3)]
+    UserWithCheck,
+}
+
+/// One attempt to back up the whole cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct BackupRun {
+    /// The position among the cluster's runs, counted from 1.
+    #[n(0)]
+    pub number: u64,
+    #[n(1)]
+    pub trigger: Trigger,
+    /// The start of the run in whole seconds. Its snapshots have this time.
+    #[n(2)]
+    pub started_at: Timestamp,
+    /// Number of volumes that have been saved.
+    #[n(3)]
+    pub volumes: u32,
+    /// Number of images that have been saved.
+    #[n(4)]
+    pub images: u32,
+    /// Size in bytes of the data that the repository did not have yet, before compression.
+    #[n(5)]
+    pub added: u64,
+    /// A message for each step that has failed.
+    #[n(6)]
+    pub errors: Vec<String>,
+}
+
+/// One verification of the repository.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct RepositoryCheck {
+    #[n(0)]
+    pub at: Timestamp,
+    /// The part of the data to read, from 1 to [`CHECK_PARTS`](crate::backups::CHECK_PARTS), or `None` for all of it.
+    #[n(1)]
+    pub part: Option<u8>,
+    #[n(2)]
+    pub has_failed: bool,
+}
+
+/// The content of one restic snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub enum Item {
+    /// A snapshot of the store.
+    #[n(0)]
+    State,
+    /// The image with this reference.
+    #[n(1)]
+    Image(#[n(0)] String),
+    #[n(2)]
+    Volume {
+        #[n(0)]
+        name: String,
+        /// The hostname of the copy's node, if the volume has node scope.
+        #[n(1)]
+        host: Option<String>,
+    },
+}
+
+/// An image or a volume that a cluster restore has yet to fetch.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct PendingItem {
+    #[n(0)]
+    pub item: Item,
+    /// The ID of the restic snapshot.
+    #[n(1)]
+    pub snapshot: String,
+    #[n(2)]
+    pub saved_at: Timestamp,
+    /// The time and the message of the last failure.
+    #[n(3)]
+    pub failure: Option<(Timestamp, String)>,
+}
+
+/// A node of the cluster whose backup a rehearsal has restored.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct OriginalNode {
+    #[n(0)]
+    pub id: NodeId,
+    #[n(1)]
+    pub hostname: String,
+    /// The address at which the node's meshd listened.
+    #[n(2)]
+    pub addr: SocketAddr,
+}
+
+impl Item {
+    /// Returns `state`, `image` or `volume`.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::State => "state",
+            Self::Image(_) => "image",
+            Self::Volume { .. } => "volume",
+        }
+    }
+
+    /// Returns an image's reference, a volume's `NAME` or `NAME@HOST`, or an empty string for the state.
+    pub fn name(&self) -> String {
+        match self {
+            Self::State => String::new(),
+            Self::Image(name) | Self::Volume { name, host: None } => name.clone(),
+            Self::Volume { name, host: Some(host) } => format!("{name}@{host}"),
+        }
+    }
+
+    /// Returns the name of the volume, if the item is one.
+    pub fn volume(&self) -> Option<&str> {
+        match self {
+            Self::Volume { name, .. } => Some(name),
+            Self::State | Self::Image(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for Item {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::State => f.write_str("the cluster's state"),
+            Self::Image(reference) => write!(f, "image {}", reference.split('@').next().unwrap_or(reference)),
+            Self::Volume { .. } => write!(f, "volume {}", self.name()),
+        }
+    }
+}

@@ -1,0 +1,380 @@
+//! Tests `meshctl backup` with restic. `repository_faults.rs` injects faults into it.
+
+use std::fs::{self, File};
+use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+use std::thread;
+use std::time::Duration;
+
+use mesh_lab::layout::CLIENT_ADDRESS;
+use mesh_tests::{KillOnDrop, find_program};
+use tempfile::TempDir;
+
+use crate::docs;
+use crate::gateway::curl;
+use crate::gateway_certificates::pebble::{DIRECT, Pebble};
+use crate::gateway_certificates::{assert_not_on_disk, issued, served};
+use crate::harness::{CmdOutput, Lab};
+use crate::stack::Shop;
+use crate::stack_build::Laptop;
+use crate::status::Receiver;
+use crate::volume_backups::{SQLITE_LOAD, in_volume, start_sqlite};
+
+pub const PASSWORD: &str = "hippocrepiform-password";
+pub const S3_SECRET: &str = "hippocrepiform-s3-secret";
+const PAGE: &str = "docs/operations/backup.md";
+
+/// An administrator's directory, which has the file `backup.env`.
+pub struct Desk<'a> {
+    pub lab: &'a Lab,
+    pub dir: TempDir,
+}
+
+impl<'a> Desk<'a> {
+    fn new(lab: &'a Lab) -> Self {
+        let dir = TempDir::new().unwrap();
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).unwrap();
+        Self { lab, dir }
+    }
+
+    fn write_env(&self, location: &str, more: &str) {
+        let text = format!("RESTIC_REPOSITORY={location}\nRESTIC_PASSWORD={PASSWORD}\n{more}");
+        fs::write(self.dir.path().join("backup.env"), text).unwrap();
+    }
+
+    /// Describes a repository in the subdirectory `repository`.
+    pub fn with_directory(lab: &'a Lab) -> Self {
+        let desk = Self::new(lab);
+        desk.write_env(&format!("{}/repository", desk.dir.path().display()), "");
+        desk.on(1, "install -d -o 65527 repository").ok();
+        desk
+    }
+
+    /// Describes a repository on the server that [`Self::start_s3`] starts.
+    pub fn with_s3(lab: &'a Lab) -> Self {
+        let desk = Self::new(lab);
+        let credentials = format!("AWS_ACCESS_KEY_ID=mesh\nAWS_SECRET_ACCESS_KEY={S3_SECRET}\n");
+        desk.write_env(&format!("s3:http://{CLIENT_ADDRESS}:8333/backups/shop"), &credentials);
+        desk
+    }
+
+    /// Runs a server on the lab's client until it accepts connections on `port`.
+    fn serve(&self, command: &mut Command, port: u16) -> KillOnDrop {
+        let log =
+            || File::options().create(true).append(true).open(self.dir.path().join("server.log")).unwrap();
+        command.current_dir(&self.dir).stdout(log()).stderr(log());
+        let server = KillOnDrop(self.lab.client(|| command.spawn()).unwrap());
+        self.lab.wait("the server", || self.lab.client(|| TcpStream::connect((CLIENT_ADDRESS, port)).ok()));
+        server
+    }
+
+    /// Starts the S3 server `weed`.
+    pub fn start_s3(&self) -> KillOnDrop {
+        let mut command = Command::new("weed");
+        command.args(["server", "-s3", "-dir=.", "-volume.max=100", "-master.volumeSizeLimitMB=1024"]);
+        command.arg(format!("-ip={CLIENT_ADDRESS}"));
+        self.serve(command.envs([("AWS_ACCESS_KEY_ID", "mesh"), ("AWS_SECRET_ACCESS_KEY", S3_SECRET)]), 8333)
+    }
+
+    /// Runs `script` against `node`. The script's function `restic` opens the repository.
+    pub fn on(&self, node: u8, script: &str) -> CmdOutput {
+        let restic = "restic() (set -a; . ./backup.env; meshctl lab exec client -- restic --no-cache \"$@\")";
+        let socket = self.lab.socket(node);
+        self.lab
+            .shell(&self.dir, &format!("export MESH_HOST=unix://{}\n{restic}\n{script}", socket.display()))
+    }
+
+    /// Asserts that `script` fails on `node` with an error that contains `text`.
+    #[track_caller]
+    pub fn refuses(&self, node: u8, script: &str, text: &str) {
+        let ran = self.on(node, script);
+        assert!(ran.code != 0 && ran.stderr.contains(text), "{ran:?}");
+        println!("{}", ran.stderr);
+    }
+
+    /// Returns the status and the volumes of each backup, newest first.
+    pub fn backups(&self, node: u8) -> Vec<String> {
+        self.on(node, "meshctl backup ls --format '{{.Status}} {{.Volumes}}'")
+            .ok()
+            .lines()
+            .map(str::to_owned)
+            .collect()
+    }
+}
+
+/// Makes `node` a machine outside the cluster.
+fn set_aside(lab: &Lab, node: u8) {
+    lab.ctl_on(node, &["swarm", "leave"]).ok();
+    lab.must(&format!("node rm --force n{node}"));
+}
+
+fn destroy(lab: &Lab, nodes: impl IntoIterator<Item = u8>) {
+    for node in nodes {
+        lab.fault(&["crash", &format!("n{node}")]);
+        lab.fault(&["wipe", &format!("n{node}")]);
+    }
+}
+
+/// Starts `sqlite3` under load on n2, and sets the backups up.
+fn start_database(desk: &Desk<'_>, options: &str) {
+    desk.lab.must("node update --availability pause n1");
+    start_sqlite(desk.lab, &desk.dir, SQLITE_LOAD);
+    fs::write(in_volume(desk.lab, "note").unwrap(), "saved").unwrap();
+    desk.on(1, &format!("meshctl backup setup --env-file backup.env {options}")).ok();
+}
+
+fn note(lab: &Lab) -> String {
+    lab.wait("the database", || fs::read_to_string(in_volume(lab, "note")?).ok())
+}
+
+#[test]
+fn volume_and_cluster_are_restored_from_repository() {
+    let lab = Lab::up("restic", 3);
+    set_aside(&lab, 3);
+    let desk = Desk::with_directory(&lab);
+    start_database(&desk, "");
+    assert!(lab.must("status").contains("these volumes have no backup: data"));
+    let saved = desk.on(1, "meshctl backup run").ok();
+    assert!(saved.contains("the cluster's state, 1 volume and 1 image"), "{saved}");
+    assert!(!lab.must("status").contains("no backup") && lab.must("volume ls --cluster").contains(" ago"));
+    assert_not_on_disk(&lab, PASSWORD);
+    let plain =
+        docs::commands(PAGE, Some("Read a backup without mesh")).remove(2).1.replace("shop_data", "data");
+    let check = format!(
+        "{}; sqlite3 db 'pragma integrity_check; select sum(n) from t'",
+        plain.replace("PG_VERSION", "")
+    );
+    assert!(desk.on(1, &check).ok().ends_with("ok\n0\n"));
+
+    fs::write(in_volume(&lab, "note").unwrap(), "newer").unwrap();
+    let copy = "meshctl backup restore --as copy data; meshctl volume backup copy - | tar -xO note";
+    assert!(desk.on(1, copy).ok().ends_with("saved"));
+    desk.refuses(1, "meshctl backup restore data", "add --force");
+    assert_eq!(note(&lab), "newer");
+    assert!(desk.on(1, "meshctl backup restore --force data").ok().contains(" ago (backup 20"));
+    assert_eq!(note(&lab), "saved");
+    assert!(lab.must("volume ls --cluster").contains("STALE SINCE"));
+
+    // The original is still running.
+    desk.refuses(
+        3,
+        "echo wrong >wrong; meshctl backup restore --cluster --env-file backup.env --password-file wrong",
+        "is wrong",
+    );
+    let listing = "ls -R --full-time repository";
+    let (before, task) = (desk.on(1, listing).ok(), lab.running("db").remove(0).id);
+    let restored = desk.on(3, "meshctl backup restore --cluster --env-file backup.env");
+    assert!(restored.code == 0 && restored.stderr.contains("real credentials"), "{restored:?}");
+    let read = "meshctl exec db.1 sh -c 'read note </data/note; echo $note'";
+    lab.wait("the restored database", || (desk.on(3, read).stdout == "saved\n").then_some(()));
+    let status = desk.on(3, "meshctl status");
+    assert!(status.code == 1 && status.stdout.contains("is a rehearsal"), "{status:?}");
+    desk.refuses(3, "meshctl backup run", "is a rehearsal");
+    desk.refuses(3, "meshctl backup confirm", "still running");
+    assert_eq!((desk.on(1, listing).ok(), lab.running("db").remove(0).id), (before, task));
+
+    destroy(&lab, [1, 2]);
+    desk.on(3, "meshctl backup confirm; meshctl backup run").ok();
+    assert_eq!(desk.backups(3), ["complete data"; 2]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn surviving_worker_keeps_its_newer_volume() {
+    let lab = Lab::up("keepnodes", 3);
+    set_aside(&lab, 3);
+    let desk = Desk::with_directory(&lab);
+    start_database(&desk, "");
+    let locked = desk.on(1, "meshctl swarm update --autolock; meshctl backup run");
+    assert!(locked.code == 0 && locked.stderr.contains("autolock does not protect"), "{locked:?}");
+    let file = in_volume(&lab, "note").unwrap();
+    fs::write(&file, "newer").unwrap();
+    destroy(&lab, [1]);
+    let restored = desk.on(3, "meshctl backup restore --cluster --keep-nodes --env-file backup.env").ok();
+    assert!(restored.contains("SWMKEY"), "{restored}");
+    lab.wait("the worker", || {
+        desk.on(3, "meshctl node ls | grep 'n2.*Ready'").stdout.lines().next().map(drop)
+    });
+    desk.on(3, "meshctl node rm --force n1; meshctl backup run").ok();
+    assert_eq!(fs::read_to_string(&file).unwrap(), "newer");
+
+    destroy(&lab, [2]);
+    lab.wait("the offer", || {
+        desk.on(3, "meshctl status").stdout.contains("backup restore data").then_some(())
+    });
+    desk.refuses(3, "meshctl backup restore data", "n2, which may be newer");
+    desk.on(3, "meshctl backup restore --force data").ok();
+    assert_eq!(note(&lab), "newer");
+}
+
+#[test]
+#[ignore = "slow"]
+fn rehearsal_sends_no_notifications() {
+    let lab = Lab::up("quiet", 2);
+    set_aside(&lab, 2);
+    let (desk, receiver) = (Desk::with_directory(&lab), Receiver::start(&lab));
+    let prepare = format!(
+        "meshctl notify set heartbeat <<< http://{CLIENT_ADDRESS}:9100/; meshctl backup setup --env-file backup.env
+        meshctl service create -d --name stuck --constraint node.hostname==n1 mesh/whoami:1; meshctl backup run"
+    );
+    desk.on(1, &prepare).ok();
+    destroy(&lab, [1]);
+    receiver.take();
+    desk.on(2, "meshctl backup restore --cluster --env-file backup.env").ok();
+    thread::sleep(Duration::from_secs(75));
+    assert_eq!(receiver.take(), [""; 0]);
+    desk.on(2, "meshctl backup confirm").ok();
+    receiver.wait_for(&lab, &["service stuck"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn volume_is_restored_over_sftp() {
+    // restic's user cannot read a program that has been unpacked into root's cache.
+    let programs = TempDir::new().unwrap();
+    fs::set_permissions(&programs, fs::Permissions::from_mode(0o755)).unwrap();
+    fs::copy(find_program("ssh").unwrap(), programs.path().join("ssh")).unwrap();
+    let path = format!("{}:{}", programs.path().display(), std::env::var("PATH").unwrap());
+    let lab = Lab::with_env("sftp", &["--nodes", "2"], &[("PATH", &path)]);
+    let desk = Desk::new(&lab);
+    let dir = desk.dir.path().display();
+    desk.write_env(&format!("sftp:root@{CLIENT_ADDRESS}:{dir}/repository"), "");
+    let keys = format!(
+        "for key in host user; do ssh-keygen -q -t ed25519 -N '' -f $key; done
+        echo {CLIENT_ADDRESS} $(cat host.pub) >known; echo {CLIENT_ADDRESS} $(cat user.pub) >forged
+        printf '%s\\n' 'HostKey {dir}/host' 'AuthorizedKeysFile {dir}/user.pub' 'StrictModes no' 'UsePAM yes' 'PidFile none' \
+            'Subsystem sftp internal-sftp' >sshd_config"
+    );
+    desk.on(1, &keys).ok();
+    let _server = desk.serve(
+        Command::new(find_program("sshd").unwrap()).args(["-De", "-f", &format!("{dir}/sshd_config")]),
+        22,
+    );
+    desk.refuses(
+        1,
+        "meshctl backup setup --env-file backup.env --ssh-key user --ssh-known-hosts forged",
+        "Host key verification failed",
+    );
+    start_database(&desk, "--ssh-key user --ssh-known-hosts known");
+    desk.on(1, "meshctl backup run").ok();
+    fs::write(in_volume(&lab, "note").unwrap(), "newer").unwrap();
+    desk.on(1, "meshctl backup restore --force data").ok();
+    assert_eq!(note(&lab), "saved");
+    assert_not_on_disk(
+        &lab,
+        fs::read_to_string(desk.dir.path().join("user")).unwrap().lines().nth(3).unwrap(),
+    );
+}
+
+#[test]
+#[ignore = "slow"]
+fn retention_keeps_last_backups_and_those_of_other_clusters() {
+    let lab = Lab::up("retention", 1);
+    let desk = Desk::with_directory(&lab);
+    let script = r#"meshctl backup setup --env-file backup.env --keep-daily 3 --keep-weekly 0 --keep-monthly 0
+        meshctl service create --name db --mount source=data,target=/data mesh/whoami:1
+        own=mesh-$(meshctl info --format '{{.Swarm.Cluster.ID}}')
+        add() { echo $4 | restic backup --stdin --host $1 --stdin-filename $2 --time "2020-01-0$3 03:00:00" --tag $4; }
+        for day in 1 2 3 4; do add $own volume-data.tar $day complete; add mesh-other volume-data.tar $day complete; done
+        add $own volume-removed.tar 1 complete; add $own volume-removed.tar 2 truncated; add mesh-other volume-new.tar 1 uploading
+        add $own image-old:1.tar 1 complete,image=old:1
+        chown -R 65527 repository; meshctl backup run"#;
+    desk.on(1, script).ok();
+    let all: Vec<serde_json::Value> =
+        serde_json::from_str(&desk.on(1, "restic snapshots --json").ok()).unwrap();
+    let mut old: Vec<_> = all
+        .iter()
+        .filter_map(|it| {
+            let day = it["time"].as_str()?.strip_prefix("2020-01-0")?.chars().next()?;
+            Some(format!(
+                "{}{} {day}",
+                if it["hostname"] == "mesh-other" { "other" } else { "own" },
+                it["paths"][0].as_str()?
+            ))
+        })
+        .collect();
+    old.sort();
+    let other = (1..=4).map(|day| format!("other/volume-data.tar {day}"));
+    let rest = [
+        "other/volume-new.tar 1",
+        "own/volume-data.tar 3",
+        "own/volume-data.tar 4",
+        "own/volume-removed.tar 1",
+    ];
+    assert_eq!(old, other.chain(rest.map(str::to_owned)).collect::<Vec<_>>());
+}
+
+/// Follows the documentation from the setup to the recovery.
+#[test]
+#[ignore = "builds the example stack"]
+fn shop_returns_on_new_nodes_with_certificate_and_rows() {
+    const HOST: &str = "shop.test";
+    let lab = Lab::up("disaster", 5);
+    set_aside(&lab, 4);
+    set_aside(&lab, 5);
+    let shop = Shop::with_database_on(lab, 2, crate::stack::RECIPES);
+    let (lab, laptop) = (&shop.lab, Laptop::new(&shop.lab));
+    let ca = Pebble::start(lab, DIRECT, 90 * 86_400).with_mock_dns();
+    ca.point(HOST, 1);
+    let build = docs::commands("docs/guides/deploy-from-source.md", Some("Release the example stack"));
+    let route = format!(
+        "echo '  proxy: {{deploy: {{labels: {{mesh.https: \"{HOST}:80\"}}}}}}' >>compose.override.yaml"
+    );
+    let release = [&build[0].1, &route, &build[1].1, &build[2].1].map(String::as_str).join("\n");
+    laptop
+        .run(&format!("sed -i s/vfs/overlay/ storage.conf; cp -r {}/docs .\n{release}", docs::REPOSITORY))
+        .0
+        .ok();
+    let certificate = issued(lab, &ca, HOST);
+
+    let desk = Desk::with_s3(lab);
+    let _server = desk.start_s3();
+    let follow = |node, heading, wanted: &str| {
+        let (_, command) =
+            docs::commands(PAGE, Some(heading)).into_iter().find(|it| it.1.contains(wanted)).unwrap();
+        let ran = desk.on(node, &command);
+        println!("{}{}", ran.stderr, ran.stdout);
+        ran.ok()
+    };
+    follow(1, "Set up backups", "backup setup");
+    let root = ca.path("issuer.pem");
+    let order = |node, item: &str| {
+        curl(lab, node, &format!("https://{HOST}/orders"), &["--cacert", &root, "-fd", item]).code == 0
+    };
+    let mut acknowledged = Vec::new();
+    let run = thread::scope(|scope| {
+        let backup = scope.spawn(|| {
+            thread::sleep(Duration::from_secs(10));
+            desk.on(1, "meshctl backup setup --schedule '* * * * *'").ok();
+            lab.wait_up_to(Duration::from_mins(10), "a scheduled backup", || {
+                Some(lab.cluster("/mesh/v1/backups")["LastRun"].take()).filter(|run| !run.is_null())
+            })
+        });
+        for number in (0..).take_while(|_| !backup.is_finished()) {
+            assert!(order(1 + u8::try_from(number % 3).unwrap(), &format!("item{number}")), "order {number}");
+            acknowledged.push(jiff::Timestamp::now());
+            thread::sleep(Duration::from_millis(50));
+        }
+        backup.join().unwrap()
+    });
+    println!("{run}\n{}", desk.on(1, "meshctl backup ls; meshctl volume ls --cluster").ok());
+    assert_eq!(run["Errors"], serde_json::json!([]));
+    assert_not_on_disk(lab, S3_SECRET);
+    destroy(lab, 1..=3);
+
+    follow(4, "Restore the cluster", "restore --cluster");
+    let join = desk.on(4, "meshctl swarm join-token worker | grep -o 'swarm join .*'").ok();
+    desk.on(5, &format!("meshctl {join}")).ok();
+    follow(4, "Restore the cluster", "backup confirm");
+    assert_eq!(served(lab, HOST, &root), certificate);
+    lab.wait_up_to(Duration::from_mins(3), "the shop", || order(5, "after").then_some(()));
+    let began: jiff::Timestamp = run["StartedAt"].as_str().unwrap().parse().unwrap();
+    let expected = acknowledged.iter().filter(|at| **at <= began).count();
+    let sql = format!(
+        "SELECT count(DISTINCT item) FROM orders WHERE item LIKE 'item%' AND substr(item, 5)::int < {expected}"
+    );
+    let rows = desk.on(4, &format!("meshctl exec shop_db.1 psql -U postgres -Atc \"{sql}\"")).ok();
+    assert!(expected > 20 && rows.trim() == expected.to_string(), "{rows} of {expected} rows");
+    assert_eq!(ca.counts(), [1, 1]);
+}
