@@ -120,6 +120,7 @@ fn destroy(lab: &Lab, nodes: impl IntoIterator<Item = u8>) {
 fn start_database(desk: &Desk<'_>, options: &str) {
     desk.lab.must("node update --availability pause n1");
     start_sqlite(desk.lab, &desk.dir, SQLITE_LOAD);
+    desk.lab.must("service update --restart-condition any db");
     fs::write(in_volume(desk.lab, "note").unwrap(), "saved").unwrap();
     desk.on(1, &format!("meshctl backup setup --env-file backup.env {options}")).ok();
 }
@@ -182,7 +183,7 @@ fn volume_and_cluster_are_restored_from_repository() {
 #[test]
 #[ignore = "slow"]
 fn surviving_worker_keeps_its_newer_volume() {
-    let lab = Lab::up("keepnodes", 3);
+    let lab = Lab::up("survive", 3);
     set_aside(&lab, 3);
     let desk = Desk::with_directory(&lab);
     start_database(&desk, "");
@@ -270,7 +271,7 @@ fn volume_is_restored_over_sftp() {
 #[test]
 #[ignore = "slow"]
 fn retention_keeps_last_backups_and_those_of_other_clusters() {
-    let lab = Lab::up("retention", 1);
+    let lab = Lab::up("retain", 1);
     let desk = Desk::with_directory(&lab);
     let script = r#"meshctl backup setup --env-file backup.env --keep-daily 3 --keep-weekly 0 --keep-monthly 0
         meshctl service create --name db --mount source=data,target=/data mesh/whoami:1
@@ -311,8 +312,10 @@ fn retention_keeps_last_backups_and_those_of_other_clusters() {
 fn shop_returns_on_new_nodes_with_certificate_and_rows() {
     const HOST: &str = "shop.test";
     let lab = Lab::up("disaster", 5);
-    set_aside(&lab, 4);
-    set_aside(&lab, 5);
+    for node in [4, 5] {
+        set_aside(&lab, node);
+        lab.fault(&["crash", &format!("n{node}")]);
+    }
     let shop = Shop::with_database_on(lab, 2, crate::stack::RECIPES);
     let (lab, laptop) = (&shop.lab, Laptop::new(&shop.lab));
     let ca = Pebble::start(lab, DIRECT, 90 * 86_400).with_mock_dns();
@@ -362,6 +365,7 @@ fn shop_returns_on_new_nodes_with_certificate_and_rows() {
     assert_eq!(run["Errors"], serde_json::json!([]));
     assert_not_on_disk(lab, S3_SECRET);
     destroy(lab, 1..=3);
+    ["n4", "n5"].into_iter().for_each(|node| lab.fault(&["start", node]));
 
     follow(4, "Restore the cluster", "restore --cluster");
     let join = desk.on(4, "meshctl swarm join-token worker | grep -o 'swarm join .*'").ok();

@@ -222,7 +222,7 @@ impl Backups {
         if run.errors.is_empty() {
             self.succeeded_at = Some(run.started_at);
         } else if run.trigger != Trigger::Retry {
-            self.retry_at = Some(now + RETRY_DELAY);
+            self.retry_at = Some((now + RETRY_DELAY).next_multiple_of(Duration::from_secs(1)));
         }
         self.next_run = self.settings.time_after(now);
         self.last_run = Some(run);

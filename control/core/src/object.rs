@@ -519,7 +519,7 @@ impl Service {
     }
 
     /// Returns the condition under which a task of the service with the spec `task` is restarted.
-    pub(crate) fn restart_condition(&self, task: &TaskSpec) -> RestartCondition {
+    pub fn restart_condition(&self, task: &TaskSpec) -> RestartCondition {
         RestartLabels::of(self).condition(task)
     }
 

@@ -7,7 +7,7 @@ use mesh_api::human::human_duration;
 use mesh_api::status::{Subject, SubjectKind};
 use mesh_convert::task::error_text;
 use mesh_core::object::{Node, NodeState, Service, Task, TaskCause, TaskState};
-use mesh_core::spec::Availability;
+use mesh_core::spec::{Availability, RestartCondition};
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
 
@@ -192,6 +192,22 @@ impl<'a> Replica<'a> {
             let limit = human_duration(i64::try_from(limit.as_secs()).unwrap_or(i64::MAX)).to_lowercase();
             let cause = format!("{} is still {} after {limit}", name(self.store, task), task.status.state);
             Trouble { cause, detail: task.status.err.clone(), ..describe(self.store, task) }
+        })
+    }
+
+    /// Returns the trouble of a replica whose task was lost or stopped with its node, if the restart policy forbids another.
+    pub fn abandoned(&self) -> Option<Trouble> {
+        let last = self.tasks.last().filter(|it| it.slot > 0 && self.live().next().is_none())?;
+        let service = self.store.service(last.service)?;
+        let is_final = service.restart_condition(&last.spec) == RestartCondition::None
+            && !last.spec.container.label_values().until_exit;
+        (is_final && matches!(last.status.state, TaskState::Shutdown | TaskState::Orphaned)).then(|| {
+            let cause = format!(
+                "{} has ended with its node, and is not restarted until `meshctl service update --force {}`",
+                name(self.store, last),
+                service.spec.name
+            );
+            Trouble { cause, ..Trouble::default() }
         })
     }
 

@@ -80,6 +80,7 @@ impl Check<'_> {
             obstacle
                 .or_else(|| replica.crash_loop(self.now))
                 .or_else(|| replica.crash().filter(|_| !replica.serves()))
+                .or_else(|| replica.abandoned())
         };
         let (serving, desired) = (self.serving(), counts(self.service, self.store).desired_tasks);
         let given_up = self.given_up().filter(|_| (serving as u64) < desired);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use mesh_api::mesh::{PathRoute, PeerPath};
 use mesh_api::status::{ProblemKind, Severity, SubjectKind};
 use mesh_core::id::ServiceId;
-use mesh_core::spec::{Availability, ServiceSpec};
+use mesh_core::spec::{Availability, RestartCondition, ServiceSpec};
 use mesh_core::testing::{VirtualCluster, service_spec, volume};
 
 use super::*;
@@ -81,6 +81,17 @@ fn lost_node_is_one_problem_with_its_consequences() {
     cluster.resume(node(3));
     cluster.run_for(seconds(30));
     assert_eq!(listed(&cluster), [""; 0]);
+}
+
+#[test]
+fn drained_task_that_may_not_restart_is_a_problem() {
+    let mut cluster = VirtualCluster::new(2, 1);
+    let mut spec = on_node("once", 1, "n2");
+    spec.task.restart.condition = RestartCondition::None;
+    start(&mut cluster, spec);
+    cluster.update_node(node(2), |spec| spec.availability = Availability::Drain).unwrap();
+    cluster.run_for(seconds(30));
+    assert_eq!(listed(&cluster), ["critical service once service-unhealthy"]);
 }
 
 #[test]

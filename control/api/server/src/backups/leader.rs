@@ -294,8 +294,8 @@ fn archive(
     messages: impl Stream<Item = Result<VolumeMessage, Status>>,
     hostname: String,
 ) -> impl Stream<Item = Result<Bytes, String>> {
-    let messages = messages.chain(stream::iter([Err(Status::unavailable("the transfer was interrupted"))]));
+    let messages = messages.chain(stream::iter([Err(Status::unavailable("it was interrupted"))]));
     let data = messages.try_take_while(|message| std::future::ready(Ok(!message.end)));
     data.map_ok(|message| message.data.into())
-        .map_err(move |status| format!("node {hostname}: {}", status.message()))
+        .map_err(move |status| format!("the transfer from node {hostname} has failed: {}", status.message()))
 }

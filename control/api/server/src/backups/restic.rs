@@ -27,6 +27,8 @@ const COMPLETE: &str = "complete";
 const PARTIAL_RUN: &str = "partial-run";
 const IMAGE_TAG: &str = "image=";
 const HOST_PREFIX: &str = "mesh-";
+/// The start of the lines that restic relays from ssh.
+const SSH_PREFIX: &str = "subprocess ssh: ";
 const STATE_FILE: &str = "cluster.state";
 
 /// Time limit of a command for which a user waits. Newer versions of restic retry a request for 15 minutes.
@@ -157,6 +159,10 @@ async fn read_errors(stderr: ChildStderr, lines: &mut Vec<String>) {
             let cause =
                 line.split_once("returned error, retrying after ").and_then(|it| it.1.split_once(": "));
             let line = cause.map_or(line, |it| it.1).trim_start_matches("Fatal: ").to_owned();
+            // ssh states its reason in its last line.
+            if line.starts_with(SSH_PREFIX) {
+                lines.retain(|it| !it.starts_with(SSH_PREFIX));
+            }
             if !lines.contains(&line) {
                 lines.truncate(ERROR_LINES - 1);
                 lines.push(line);
