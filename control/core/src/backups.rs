@@ -69,12 +69,11 @@ pub fn next_step(store: &Store, now: Timestamp) -> Step {
     let is_due = |at: Option<Timestamp>| at.is_some_and(|at| at <= now);
     let trigger = next.requested.take().or(is_due(next.next_run).then_some(Trigger::Schedule));
     if let Some(trigger) = trigger.or(is_due(next.retry_at).then_some(Trigger::Retry)) {
-        let started_at = now.next_multiple_of(Duration::from_secs(1)) - Duration::from_secs(1);
         let number = next.next_number();
         next.running = Some(BackupRun {
             number,
             trigger,
-            started_at,
+            started_at: whole_seconds(now),
             volumes: 0,
             images: 0,
             added: 0,
@@ -86,6 +85,11 @@ pub fn next_step(store: &Store, now: Timestamp) -> Step {
     // The times differ if the clock has stepped back.
     next.next_run = next.settings.time_after(now);
     if next.next_run == backups.next_run { Step::Wait } else { Step::Commit(put(store, next, now)) }
+}
+
+/// Rounds `time` down.
+fn whole_seconds(time: Timestamp) -> Timestamp {
+    time.next_multiple_of(Duration::from_secs(1)) - Duration::from_secs(1)
 }
 
 /// Returns the transaction that stores `backups`. It is empty if nothing changes.
@@ -222,7 +226,7 @@ impl Backups {
         if run.errors.is_empty() {
             self.succeeded_at = Some(run.started_at);
         } else if run.trigger != Trigger::Retry {
-            self.retry_at = Some((now + RETRY_DELAY).next_multiple_of(Duration::from_secs(1)));
+            self.retry_at = Some(whole_seconds(now) + RETRY_DELAY);
         }
         self.next_run = self.settings.time_after(now);
         self.last_run = Some(run);

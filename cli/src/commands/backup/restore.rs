@@ -154,7 +154,7 @@ async fn cluster(args: RestoreArgs, client: &Client, output: &mut Output) -> Res
         keep_nodes: args.keep_nodes,
         node: args.manager.into(),
     };
-    let ClusterRestored { cluster, pending, omitted } =
+    let ClusterRestored { cluster, mut pending, omitted } =
         client.http().post(&format!("{BACKUPS}/restore"), &request).await?;
     if args.keep_nodes {
         explain_takeover(&cluster, client, output).await?;
@@ -162,6 +162,8 @@ async fn cluster(args: RestoreArgs, client: &Client, output: &mut Output) -> Res
         output.line(&format!("Restored {}.", counts(&cluster)))?;
     }
     show_unlock_key(client, output).await?;
+    // Two images can differ only in their digests, which the description omits.
+    pending.dedup();
     for PendingRestore { item, saved_at, .. } in &pending {
         output.line(&describe_age(item, saved_at))?;
     }

@@ -16,6 +16,9 @@ use mesh_core::testing::{VirtualCluster, service_spec, volume};
 
 use super::*;
 
+/// The advice of every cluster that has a volume and no backups.
+const NO_BACKUP: &str = "advice cluster no-backup";
+
 fn node(number: u128) -> NodeId {
     NodeId::from_bits(number)
 }
@@ -74,13 +77,16 @@ fn lost_node_is_one_problem_with_its_consequences() {
     for spec in [database("n3"), on_node("pinned", 2, "n3"), service_spec("web", 3)] {
         start(&mut cluster, spec);
     }
-    assert_eq!(listed(&cluster), [""; 0]);
+    assert_eq!(listed(&cluster), [NO_BACKUP]);
     cluster.silence(node(3));
     cluster.run_for(seconds(60));
-    assert_eq!(listed(&cluster), ["critical node n3 node-down > volume data > service db > service pinned"]);
+    assert_eq!(
+        listed(&cluster),
+        ["critical node n3 node-down > volume data > service db > service pinned", NO_BACKUP]
+    );
     cluster.resume(node(3));
     cluster.run_for(seconds(30));
-    assert_eq!(listed(&cluster), [""; 0]);
+    assert_eq!(listed(&cluster), [NO_BACKUP]);
 }
 
 #[test]

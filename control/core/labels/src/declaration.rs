@@ -3,7 +3,7 @@
 use crate::value::{Labels, Value, ValueError};
 
 /// Prefix of the reserved keys.
-pub(crate) const PREFIX: &str = "mesh.";
+pub const PREFIX: &str = "mesh.";
 
 /// Declares the labels of one [`Scope`], and a struct with one field for each label.
 ///

@@ -33,7 +33,9 @@ pub use self::acme::{LETS_ENCRYPT, LETS_ENCRYPT_STAGING};
 pub use self::cluster::*;
 pub use self::container::*;
 pub use self::cron::{Overlap, Schedule};
-pub use self::declaration::{Declaration, Declared, FromLabels, LabelError, Problem, Scope, route_option};
+pub use self::declaration::{
+    Declaration, Declared, FromLabels, LabelError, PREFIX, Problem, Scope, route_option,
+};
 pub use self::duration::duration;
 pub use self::gateway::*;
 pub use self::internal::*;

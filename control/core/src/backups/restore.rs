@@ -11,7 +11,7 @@ use super::contents::host;
 use super::snapshots::newest;
 use super::{Snapshot, Step, captures, check_not_restoring, configured, image_references, put};
 use crate::id::{Entropy, NodeId, VolumeId};
-use crate::label::Labels;
+use crate::label::{self, Labels};
 use crate::object::{Backups, Item, Node, NodeState, OriginalNode, PendingItem, Repository, Stamp, Volume};
 use crate::refusal::Refusal;
 use crate::spec::{Availability, Role};
@@ -119,7 +119,7 @@ fn replace_nodes(store: &mut Store, rehearsal: Rehearsal) -> Vec<OriginalNode> {
     let mut nodes: Vec<_> = store.nodes().cloned().collect();
     nodes.sort_by_key(|node| store.node_volume_sets(node.id).count());
     let all_labels = nodes.iter().flat_map(|node| node.spec.labels.to_map());
-    let labels: Labels = all_labels.filter(|(key, _)| !key.starts_with("mesh.")).collect();
+    let labels: Labels = all_labels.filter(|(key, _)| !key.starts_with(label::PREFIX)).collect();
     for node in &nodes {
         store.apply_change(Change::Node(Delta { old: Some(node.clone()), new: None }));
     }

@@ -115,8 +115,8 @@ fn failed_check_is_repeated_with_the_same_data() {
     let now = stored(&cluster).next_run.unwrap();
     begin(&mut cluster, now);
     let due_after = |part, has_failed, age| {
-        let last_check = Some(RepositoryCheck { at: now - age, part, has_failed });
-        Backups { last_check, ..stored(&cluster) }.due_check(now).map(|it| it.part)
+        let last_check = Some(RepositoryCheck { at: now, part, has_failed });
+        Backups { last_check, ..stored(&cluster) }.due_check(now + age).map(|it| it.part)
     };
     assert_eq!(due_after(Some(3), false, DAY * 6), None);
     assert_eq!(due_after(Some(3), false, DAY * 7), Some(Some(4)));

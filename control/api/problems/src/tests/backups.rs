@@ -20,12 +20,12 @@ fn run(cluster: &mut VirtualCluster, work: impl FnOnce(&mut Backups)) {
 fn missing_backup_is_advice_and_failed_backup_is_a_warning() {
     let mut cluster = VirtualCluster::new(2, 1);
     start(&mut cluster, database("n2"));
-    assert_eq!(listed(&cluster), ["advice cluster no-backup"]);
+    assert_eq!(listed(&cluster), [NO_BACKUP]);
     let set_up =
         backups::set_up(&cluster.store, Repository::default(), BackupSettings::default(), cluster.now);
     cluster.commit(&set_up.unwrap()).unwrap();
     run(&mut cluster, |it| it.record_error("disk full".to_owned()));
-    assert_eq!(listed(&cluster), ["warning cluster backup", "advice cluster no-backup"]);
+    assert_eq!(listed(&cluster), ["warning cluster backup", NO_BACKUP]);
     run(&mut cluster, |it| it.record_saved(&[Item::Volume { name: "data".to_owned(), host: None }], 0));
     assert_eq!(listed(&cluster), [""; 0]);
 
