@@ -382,3 +382,31 @@ fn shop_returns_on_new_nodes_with_certificate_and_rows() {
     assert!(expected > 20 && rows.trim() == expected.to_string(), "{rows} of {expected} rows");
     assert_eq!(ca.counts(), [1, 1]);
 }
+
+#[test]
+#[ignore = "slow"]
+fn each_copy_of_a_volume_is_restored_before_its_task_starts() {
+    let lab = Lab::up("copies", 3);
+    set_aside(&lab, 3);
+    let desk = Desk::with_directory(&lab);
+    lab.must("service create --name logs --mode global --mount source=logs,target=/data mesh/whoami:1");
+    lab.must("service create --name db --constraint node.hostname==n2 --mount source=data,target=/data mesh/whoami:1");
+    let file = |node: u8, volume| lab.disk(node).join(format!("native/volumes/{volume}/_data/note"));
+    for (node, volume) in [(1, "logs"), (2, "logs"), (2, "data")] {
+        fs::write(file(node, volume), format!("{volume} of n{node}")).unwrap();
+    }
+    desk.on(1, "meshctl backup setup --env-file backup.env; meshctl backup run").ok();
+    destroy(&lab, [1, 2]);
+    desk.refuses(3, "meshctl backup restore --cluster --env-file backup.env", "no missing item are starting");
+    assert!(desk.on(3, "meshctl status").stdout.contains("backup restore logs@n2"));
+
+    lab.fault(&["start", "n2"]);
+    let join = desk.on(3, "meshctl swarm join-token worker | grep -o 'swarm join .*'").ok();
+    desk.on(2, &format!("meshctl {join}")).ok();
+    let replicas = "meshctl service ls --format '{{.Replicas}}'";
+    lab.wait("the tasks", || (desk.on(3, replicas).ok() == "1/1\n2/2\n").then_some(()));
+    let notes = [(3, "logs"), (2, "logs"), (2, "data")]
+        .map(|(node, volume)| fs::read_to_string(file(node, volume)).unwrap());
+    assert_eq!(notes, ["logs of n1", "logs of n2", "data of n2"]);
+    desk.on(3, "meshctl backup confirm --force").ok();
+}

@@ -13,7 +13,7 @@ mod tests;
 use std::time::Duration;
 
 pub use self::contents::{Capture, captures, image_references};
-pub use self::snapshots::{Snapshot, expired_images};
+pub use self::snapshots::{Snapshot, expired};
 use crate::id::NodeId;
 use crate::label::{self, Labels, Parsed, ServiceValues};
 use crate::object::{

@@ -151,6 +151,7 @@ async fn cluster(args: RestoreArgs, client: &Client, output: &mut Output) -> Res
     let request = ClusterRestoreRequest {
         repository,
         snapshot: state.id.clone(),
+        newer_volumes: args.backup.is_none(),
         keep_nodes: args.keep_nodes,
         node: args.manager.into(),
     };
@@ -182,9 +183,13 @@ async fn cluster(args: RestoreArgs, client: &Client, output: &mut Output) -> Res
     }
     let obstacles: Vec<_> =
         status.pending.iter().map(|it| printable(&format!("{}: {}", it.item, it.obstacle))).collect();
+    let effect = if status.is_holding_node {
+        "Until a failed item is restored or `meshctl backup confirm --force` gives it up, this node stays paused."
+    } else {
+        "The services that need no missing item are starting."
+    };
     Err(CliError::Failed(format!(
-        "the restore is incomplete:\n  {}\nUntil a failed item is restored or `meshctl backup confirm --force` gives it up, this node \
-         stays paused. `meshctl status` shows the next steps.",
+        "the restore is incomplete:\n  {}\n{effect} `meshctl status` shows the next steps.",
         obstacles.join("\n  ")
     )))
 }
@@ -192,5 +197,5 @@ async fn cluster(args: RestoreArgs, client: &Client, output: &mut Output) -> Res
 /// Returns whether the leader has done all that it can do without a user.
 fn is_settled(status: &BackupStatus) -> bool {
     status.pending.iter().all(|it| !it.obstacle.is_empty())
-        && !(status.pending.is_empty() && status.is_holding_node)
+        && (!status.is_holding_node || status.pending.iter().any(|it| it.has_failed))
 }

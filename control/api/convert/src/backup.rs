@@ -31,6 +31,10 @@ pub fn repository(access: &RepositoryAccess) -> Result<Repository, ConvertError>
             "expected an absolute path, or one of the prefixes {}:",
             SCHEMES.join(":, ")
         ));
+    } else if is_sftp
+        && location["sftp:".len()..].trim_start_matches('/').split('@').any(|it| it.starts_with('-'))
+    {
+        return refuse("the user or the host starts with a hyphen");
     } else if password.is_empty() {
         return refuse("the password is empty");
     } else if texts().map(String::len).sum::<usize>() > ACCESS_MAX || texts().any(|it| it.contains('\0')) {
@@ -52,7 +56,7 @@ pub fn repository(access: &RepositoryAccess) -> Result<Repository, ConvertError>
 /// Returns the repository's location without any password.
 pub fn location(repository: &Repository) -> String {
     let location = repository.location.expose();
-    password_in(location).map_or(location.to_owned(), |it| location.replace(&format!(":{it}@"), ":***@"))
+    password_in(location).map_or(location.to_owned(), |it| location.replace(&format!("{it}@"), "***@"))
 }
 
 pub fn status(store: &Store, backups: &Backups) -> BackupStatus {
@@ -71,7 +75,7 @@ pub fn status(store: &Store, backups: &Backups) -> BackupStatus {
         running: backups.running.as_ref().map(run),
         last_run: backups.last_run.as_ref().map(run),
         is_rehearsal: store.is_rehearsal(),
-        is_holding_node: backups.held_node.is_some(),
+        is_holding_node: !backups.held_nodes.is_empty(),
         pending: backups.pending.iter().map(pending).collect(),
         warnings: Vec::new(),
     }
@@ -91,14 +95,23 @@ fn run(run: &object::BackupRun) -> BackupRun {
 
 /// Describes an item without its obstacle.
 pub fn pending(it: &PendingItem) -> PendingRestore {
-    PendingRestore { item: it.item.to_string(), saved_at: time_text(it.saved_at), obstacle: String::new() }
+    PendingRestore {
+        item: it.item.to_string(),
+        saved_at: time_text(it.saved_at),
+        obstacle: String::new(),
+        has_failed: it.failure.is_some(),
+    }
 }
 
 /// Returns the reason why the restore of an item has failed, or cannot start without a user's help.
 pub fn obstacle(store: &Store, pending: &PendingItem) -> Option<String> {
     let has_no_node =
-        restore::target(store, None).is_some() && restore::target(store, pending.item.volume()).is_none();
-    let waits = "no active node meets the constraints of its services; it is restored when such a node joins";
+        restore::target(store, None).is_some() && restore::destination(store, pending).is_none();
+    let waits = if pending.needs_namesake {
+        "it is restored when a node with its hostname joins, or by `meshctl backup restore --node NODE`"
+    } else {
+        "no active node meets the constraints of its services; it is restored when such a node joins"
+    };
     pending.failure.as_ref().map(|(_, error)| error.clone()).or(has_no_node.then(|| waits.to_owned()))
 }
 

@@ -98,7 +98,7 @@ pub fn first_step(store: &Store) -> &'static str {
     if store.backups().is_some() { "meshctl backup run" } else { "meshctl backup setup REPOSITORY" }
 }
 
-/// Returns advice for each service that writes to directories or anonymous volumes.
+/// Returns advice for each service that writes to directories, anonymous volumes, or volumes named after a node or task.
 fn unmanaged_data(store: &Store) -> impl Iterator<Item = Problem> {
     services::visible(store).filter_map(|service| {
         let live =
@@ -106,10 +106,13 @@ fn unmanaged_data(store: &Store) -> impl Iterator<Item = Problem> {
         let mut places = BTreeSet::new();
         for task in live {
             places.extend(task.local_directories().cloned());
+            places.extend(
+                task.volumes.iter().filter(|name| name.contains("{{")).map(|it| format!("volume {it}")),
+            );
             places.extend(task.local_data().has_anonymous_volumes.then(|| "anonymous volumes".to_owned()));
         }
         let cause = format!("mesh does not back up its data in {}", enumerate(&places)?);
-        let next = "use a named volume for data that must survive";
+        let next = "use a volume with a fixed name for data that must survive";
         Some(Problem::new(Kind::NoBackup, Advice, cause, next).of(services::subject(service)))
     })
 }

@@ -34,12 +34,12 @@ pub struct Replica<'a> {
 
 /// The reason why a replica is not as it should be.
 #[derive(Debug, Clone, Default)]
-pub struct Trouble {
+pub struct Fault {
     /// A clause without confidential values.
     pub cause: String,
     /// The error of the runtime or the output of the health check.
     pub detail: String,
-    /// The nodes and volumes whose problems would explain the trouble.
+    /// The nodes and volumes whose problems would explain the fault.
     pub causes: Vec<Subject>,
     /// Whether the task's process has run, so that its log is the place to look.
     pub has_log: bool,
@@ -78,7 +78,7 @@ fn name(store: &Store, task: &Task) -> String {
 }
 
 /// Describes the error of `task`, and separates the text that a runtime or a health check has written.
-pub fn describe(store: &Store, task: &Task) -> Trouble {
+pub fn describe(store: &Store, task: &Task) -> Fault {
     let (name, text) = (name(store, task), error_text(task, store));
     let image = task.spec.container.image.split('@').next().unwrap_or_default();
     let is_foreign = !text.is_empty() && text == task.status.err;
@@ -108,7 +108,7 @@ pub fn describe(store: &Store, task: &Task) -> Trouble {
     let causes =
         volume.into_iter().chain(awaited.into_iter().chain(candidates).map(nodes::subject)).collect();
     let has_log = task.status.container.as_ref().is_some_and(|it| it.pid != 0 || it.exit_code.is_some());
-    Trouble { cause, detail, causes, has_log: has_log && awaited.is_none() && !task.accepts_connections() }
+    Fault { cause, detail, causes, has_log: has_log && awaited.is_none() && !task.accepts_connections() }
 }
 
 /// Returns whether `node` would be a candidate for `task` if it were ready and empty.
@@ -138,8 +138,8 @@ impl<'a> Replica<'a> {
         self.tasks.iter().copied().filter(|task| task.should_run() && !task.status.state.is_final())
     }
 
-    /// Returns the trouble of a replica whose tasks fail again and again, even if one runs at the moment.
-    pub fn crash_loop(&self, now: Timestamp) -> Option<Trouble> {
+    /// Returns the fault of a replica whose tasks fail again and again, even if one runs at the moment.
+    pub fn crash_loop(&self, now: Timestamp) -> Option<Fault> {
         let newest = self
             .tasks
             .last()
@@ -150,13 +150,13 @@ impl<'a> Replica<'a> {
         let (span, pause) =
             (last.status.timestamp.since(first.status.timestamp), now.since(last.status.timestamp));
         (span <= LOOP_SPAN_MAX && pause < span.max(LOOP_END_MIN)).then(|| {
-            let trouble = describe(self.store, last);
-            Trouble { cause: format!("{} (it keeps failing)", trouble.cause), ..trouble }
+            let fault = describe(self.store, last);
+            Fault { cause: format!("{} (it keeps failing)", fault.cause), ..fault }
         })
     }
 
-    /// Returns the trouble of a replica that is waiting for something other than a normal start.
-    pub fn obstacle(&self, now: Timestamp) -> Option<Trouble> {
+    /// Returns the fault of a replica that is waiting for something other than a normal start.
+    pub fn obstacle(&self, now: Timestamp) -> Option<Fault> {
         let store = self.store;
         // The ports and resources of a task that is stopping are about to become free.
         let is_vacating = self.tasks.iter().any(|task| store.is_stopping(task));
@@ -176,12 +176,12 @@ impl<'a> Replica<'a> {
         };
         let stuck = self.live().rfind(is_stuck).map(|task| describe(store, task));
         let lost = self.live().filter_map(|task| store.down_node(task)).map(|node| nodes::subject(node));
-        let mut trouble = stuck.or_else(|| self.overdue(now))?;
-        trouble.causes.extend(lost);
-        Some(trouble)
+        let mut fault = stuck.or_else(|| self.overdue(now))?;
+        fault.causes.extend(lost);
+        Some(fault)
     }
 
-    fn overdue(&self, now: Timestamp) -> Option<Trouble> {
+    fn overdue(&self, now: Timestamp) -> Option<Fault> {
         let task = self.live().next_back().filter(|it| it.status.state < TaskState::Running)?;
         let container = &task.spec.container;
         let granted =
@@ -191,12 +191,12 @@ impl<'a> Replica<'a> {
         (now.since(task.meta.created_at.max(task.start_at)) > limit && !is_moving).then(|| {
             let limit = human_duration(i64::try_from(limit.as_secs()).unwrap_or(i64::MAX)).to_lowercase();
             let cause = format!("{} is still {} after {limit}", name(self.store, task), task.status.state);
-            Trouble { cause, detail: task.status.err.clone(), ..describe(self.store, task) }
+            Fault { cause, detail: task.status.err.clone(), ..describe(self.store, task) }
         })
     }
 
-    /// Returns the trouble of a replica whose task was lost or stopped with its node, if the restart policy forbids another.
-    pub fn abandoned(&self) -> Option<Trouble> {
+    /// Returns the fault of a replica whose task was lost or stopped with its node, if the restart policy forbids another.
+    pub fn abandoned(&self) -> Option<Fault> {
         let last = self.tasks.last().filter(|it| it.slot > 0 && self.live().next().is_none())?;
         let service = self.store.service(last.service)?;
         let is_final = service.restart_condition(&last.spec) == RestartCondition::None
@@ -207,12 +207,12 @@ impl<'a> Replica<'a> {
                 name(self.store, last),
                 service.spec.name
             );
-            Trouble { cause, ..Trouble::default() }
+            Fault { cause, ..Fault::default() }
         })
     }
 
-    /// Returns the trouble of a replica whose last task has failed, and whose replacement does not serve yet.
-    pub fn crash(&self) -> Option<Trouble> {
+    /// Returns the fault of a replica whose last task has failed, and whose replacement does not serve yet.
+    pub fn crash(&self) -> Option<Fault> {
         let [.., failed, next] = self.tasks[..] else { return None };
         let is_pending = next.should_run() && next.status.state < TaskState::Running;
         (is_pending && has_failed(failed) && failed.spec_version == next.spec_version)

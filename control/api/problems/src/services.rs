@@ -11,7 +11,7 @@ use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
 
 use crate::finding::Finding;
-use crate::replicas::{self, Replica, Trouble};
+use crate::replicas::{self, Fault, Replica};
 
 /// Returns the services, except those that only connect a standalone container to networks.
 pub fn visible(store: &Store) -> impl Iterator<Item = &Service> {
@@ -53,29 +53,26 @@ impl Check<'_> {
         self.replicas.iter().filter(|it| it.serves()).count()
     }
 
-    /// Returns a finding whose cause is `summary` followed by `trouble`.
-    fn finding(&self, kind: Kind, severity: Severity, summary: &str, trouble: Trouble) -> Finding {
+    /// Returns a finding whose cause is `summary` followed by `fault`.
+    fn finding(&self, kind: Kind, severity: Severity, summary: &str, fault: Fault) -> Finding {
         let name = &self.service.spec.name;
-        let verb = if trouble.has_log { "logs --tail 50" } else { "ps --no-trunc" };
-        let cause = if trouble.cause.is_empty() {
-            summary.to_owned()
-        } else {
-            format!("{summary}; {}", trouble.cause)
-        };
+        let verb = if fault.has_log { "logs --tail 50" } else { "ps --no-trunc" };
+        let cause =
+            if fault.cause.is_empty() { summary.to_owned() } else { format!("{summary}; {}", fault.cause) };
         let problem = Problem::new(kind, severity, cause, format!("meshctl service {verb} {name}"));
-        Finding::cause(Problem { detail: trouble.detail, ..problem.of(subject(self.service)) })
-            .caused_by(trouble.causes)
+        Finding::cause(Problem { detail: fault.detail, ..problem.of(subject(self.service)) })
+            .caused_by(fault.causes)
     }
 
-    /// Returns the trouble of a task that has failed, and that the restart policy does not replace.
-    fn given_up(&self) -> Option<Trouble> {
-        let trouble = replicas::describe(self.store, self.store.failed_task(self.service)?);
-        Some(Trouble { cause: format!("{} (it is not restarted)", trouble.cause), ..trouble })
+    /// Returns the fault of a task that has failed, and that the restart policy does not replace.
+    fn given_up(&self) -> Option<Fault> {
+        let fault = replicas::describe(self.store, self.store.failed_task(self.service)?);
+        Some(Fault { cause: format!("{} (it is not restarted)", fault.cause), ..fault })
     }
 
     fn health(&self) -> Option<Finding> {
-        let troubled = |replica: &Replica<'_>| {
-            let is_lost = |trouble: &Trouble| !replica.serves() || !trouble.causes.is_empty();
+        let faulty = |replica: &Replica<'_>| {
+            let is_lost = |fault: &Fault| !replica.serves() || !fault.causes.is_empty();
             let obstacle = replica.obstacle(self.now).filter(is_lost);
             obstacle
                 .or_else(|| replica.crash_loop(self.now))
@@ -85,32 +82,32 @@ impl Check<'_> {
         let (serving, desired) = (self.serving(), counts(self.service, self.store).desired_tasks);
         let given_up = self.given_up().filter(|_| (serving as u64) < desired);
         let summary = format!("{serving} of {desired} replicas are running");
-        let trouble = match (given_up.or_else(|| self.replicas.iter().find_map(troubled)), self.state()) {
-            (Some(trouble), _) => trouble,
+        let fault = match (given_up.or_else(|| self.replicas.iter().find_map(faulty)), self.state()) {
+            (Some(fault), _) => fault,
             (None, State::Failed(Failure::NotListening(task, port))) => {
                 let cause = format!("task {} does not listen on port {port}", task.slot_name());
-                Trouble { cause, has_log: true, ..Trouble::default() }
+                Fault { cause, has_log: true, ..Fault::default() }
             }
             (None, State::Complete(Completion::NoEligibleNode)) if self.is_published() => {
-                Trouble { cause: "no node is eligible to run it".to_owned(), ..Trouble::default() }
+                Fault { cause: "no node is eligible to run it".to_owned(), ..Fault::default() }
             }
             (None, State::Complete(_)) if self.is_published() && (serving as u64) < desired => {
                 let name = &self.service.spec.name;
                 let cause = format!(
                     "a task has exited with status 0, and is not restarted until `meshctl service update --force {name}`"
                 );
-                Trouble { cause, has_log: true, ..Trouble::default() }
+                Fault { cause, has_log: true, ..Fault::default() }
             }
             (None, State::Complete(Completion::NoEligibleNode)) => {
                 let summary = "no node is eligible to run it";
-                let finding = self.finding(Kind::ServiceUnhealthy, Advice, summary, Trouble::default());
+                let finding = self.finding(Kind::ServiceUnhealthy, Advice, summary, Fault::default());
                 return Some(Finding { explains_others: false, ..finding });
             }
             (None, _) => return None,
         };
         let severity = if serving == 0 { Critical } else { Warning };
         Some(
-            self.finding(Kind::ServiceUnhealthy, severity, &summary, trouble)
+            self.finding(Kind::ServiceUnhealthy, severity, &summary, fault)
                 .caused_by([subject(self.service)]),
         )
     }
@@ -142,31 +139,28 @@ impl Check<'_> {
             _ => return None,
         };
         let failed = update.failure.as_ref().and_then(|it| self.store.task(it.task()?));
-        let trouble = match failed.filter(|task| task.status.state.is_final()) {
-            Some(task) => Trouble { causes: Vec::new(), ..replicas::describe(self.store, task) },
-            None => Trouble { cause: update.message.clone(), ..Trouble::default() },
+        let fault = match failed.filter(|task| task.status.state.is_final()) {
+            Some(task) => Fault { causes: Vec::new(), ..replicas::describe(self.store, task) },
+            None => Fault { cause: update.message.clone(), ..Fault::default() },
         };
-        let trouble = match update.state {
+        let fault = match update.state {
             UpdateState::RollbackCompleted => {
                 let hint = format!("`meshctl service update {}` dismisses this", self.service.spec.name);
-                Trouble { cause: format!("{}; {hint}", trouble.cause), ..trouble }
+                Fault { cause: format!("{}; {hint}", fault.cause), ..fault }
             }
-            _ => trouble,
+            _ => fault,
         };
         // An update that has ended is not the cause of what goes wrong later.
-        Some(Finding {
-            explains_others: !has_ended,
-            ..self.finding(Kind::Rollout, Warning, summary, trouble)
-        })
+        Some(Finding { explains_others: !has_ended, ..self.finding(Kind::Rollout, Warning, summary, fault) })
     }
 
     /// Returns a finding if a replica serves, but its replacement cannot start.
     fn stuck_update(&self) -> Option<Finding> {
         let mut serving = self.replicas.iter().filter(|it| it.serves());
-        let trouble = serving.find_map(|it| it.obstacle(self.now).filter(|it| it.causes.is_empty()));
-        let trouble =
-            trouble.or_else(|| self.given_up().filter(|_| self.replicas.iter().all(Replica::serves)))?;
-        let finding = self.finding(Kind::Rollout, Warning, "a task cannot be replaced", trouble);
+        let fault = serving.find_map(|it| it.obstacle(self.now).filter(|it| it.causes.is_empty()));
+        let fault =
+            fault.or_else(|| self.given_up().filter(|_| self.replicas.iter().all(Replica::serves)))?;
+        let finding = self.finding(Kind::Rollout, Warning, "a task cannot be replaced", fault);
         Some(Finding { explains_others: false, ..finding })
     }
 
@@ -184,7 +178,7 @@ impl Check<'_> {
         let summary = format!("waits for {other}, which {}", reason.as_deref().unwrap_or("is not ready"));
         let severity =
             if self.serving() == 0 && !self.service.spec.mode.is_job() { Critical } else { Warning };
-        let finding = self.finding(Kind::Rollout, severity, &summary, Trouble::default());
+        let finding = self.finding(Kind::Rollout, severity, &summary, Fault::default());
         Some(Finding { needs_cause: !has_failed, ..finding.caused_by([SubjectKind::Service.named(other)]) })
     }
 
@@ -193,12 +187,12 @@ impl Check<'_> {
         if self.service.schedule.as_ref().is_some_and(|it| !it.is_running) {
             return None;
         }
-        let troubled = |it: &Replica<'_>| it.obstacle(self.now).or_else(|| it.crash_loop(self.now));
-        let (summary, trouble) = match self.given_up() {
-            Some(trouble) => ("the job has failed", trouble),
-            None => ("the job cannot complete", self.replicas.iter().find_map(troubled)?),
+        let faulty = |it: &Replica<'_>| it.obstacle(self.now).or_else(|| it.crash_loop(self.now));
+        let (summary, fault) = match self.given_up() {
+            Some(fault) => ("the job has failed", fault),
+            None => ("the job cannot complete", self.replicas.iter().find_map(faulty)?),
         };
-        Some(self.finding(Kind::JobFailed, Warning, summary, trouble))
+        Some(self.finding(Kind::JobFailed, Warning, summary, fault))
     }
 
     fn schedule(&self, schedule: &ScheduleStatus) -> Vec<Finding> {
@@ -208,8 +202,8 @@ impl Check<'_> {
                 None | Some(TaskCause::Unhealthy) => (String::new(), error),
                 Some(_) => (error, String::new()),
             };
-            let trouble = Trouble { cause, detail, causes: Vec::new(), has_log: true };
-            Some(self.finding(Kind::JobFailed, Warning, "the last run has failed", trouble))
+            let fault = Fault { cause, detail, causes: Vec::new(), has_log: true };
+            Some(self.finding(Kind::JobFailed, Warning, "the last run has failed", fault))
         });
         let skipped = (schedule.recent_skips > 0).then(|| {
             let cause = format!("a run was skipped: {}", schedule.skip_reason);

@@ -102,6 +102,7 @@ pub struct PendingRestore {
     pub saved_at: String,
     /// The reason why the restore has failed or must wait, or an empty string.
     pub obstacle: String,
+    pub has_failed: bool,
 }
 
 /// A restic snapshot with a complete copy of the cluster's state, an image or a volume.
@@ -132,6 +133,8 @@ pub struct ClusterRestoreRequest {
     pub repository: RepositoryAccess,
     /// The ID of a snapshot of the state.
     pub snapshot: String,
+    /// Whether to restore the latest snapshot of each volume, even if it is newer than the state.
+    pub newer_volumes: bool,
     /// Whether the restored cluster takes over the nodes that have survived. Otherwise it is a rehearsal.
     pub keep_nodes: bool,
     /// A `RestoreRequest` without a passphrase.
@@ -168,6 +171,9 @@ impl RepositoryAccess {
 
 /// Returns the password in a repository's `location`, such as `rest:https://user:password@host`.
 pub fn password_in(location: &str) -> Option<&str> {
-    let (user, _) = location.split_once("://")?.1.rsplit_once('@')?;
-    Some(user.split_once(':')?.1).filter(|password| !password.is_empty())
+    let (scheme, rest) = location.split_once("://")?;
+    let (user, _) = rest.rsplit_once('@')?;
+    // The user name of an HTTP server can be a token.
+    let token = scheme.contains("http").then_some(user);
+    user.split_once(':').map(|(_, password)| password).or(token).filter(|secret| !secret.is_empty())
 }

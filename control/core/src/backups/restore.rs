@@ -28,6 +28,8 @@ pub struct Source<'a> {
     pub repository: &'a Repository,
     /// The time of the state's snapshot.
     pub at: Timestamp,
+    /// Whether to prefer volumes that are newer than the state. A run that was interrupted leaves such snapshots.
+    pub takes_newer: bool,
     /// All snapshots of the cluster.
     pub snapshots: &'a [Snapshot],
 }
@@ -57,26 +59,30 @@ pub fn prepare(
     let latest = Timestamp(u64::MAX);
     let pending = |item: Item, limit| {
         let found = newest(source.snapshots, &item, limit)?;
-        Some(PendingItem { item, snapshot: found.id.clone(), saved_at: found.at, failure: None })
+        Some(PendingItem {
+            item,
+            snapshot: found.id.clone(),
+            saved_at: found.at,
+            failure: None,
+            needs_namesake: false,
+        })
     };
     let images = image_references(&store).into_iter().map(|it| Item::Image(it.to_owned()));
     backups.pending =
         images.filter_map(|it| pending(it.clone(), source.at).or_else(|| pending(it, latest))).collect();
     let mut omitted = Vec::new();
     if let Some(rehearsal) = rehearsal {
-        // A run that was interrupted after the last state has newer volumes.
-        let is_latest = newest(source.snapshots, &Item::State, latest).is_some_and(|it| it.at == source.at);
-        let limit = if is_latest { latest } else { source.at };
+        let limit = if source.takes_newer { latest } else { source.at };
         for (name, items) in volumes_with_data(&store) {
-            let found = items.iter().find_map(|item| pending(item.clone(), limit));
-            let is_found = |item: &&Item| found.as_ref().is_some_and(|it| it.item == **item);
-            omitted.extend(items.iter().filter(|it| !is_found(it)).map(Item::name));
-            if found.is_some() {
+            let found: Vec<_> = items.iter().filter_map(|item| pending(item.clone(), limit)).collect();
+            omitted
+                .extend(items.iter().filter(|item| found.iter().all(|it| it.item != **item)).map(Item::name));
+            if !found.is_empty() {
                 rename_identity(&mut store, &name, entropy);
             }
             backups.pending.extend(found);
         }
-        backups.held_node = Some((rehearsal.node, rehearsal.availability));
+        backups.held_nodes = [(rehearsal.node, rehearsal.availability)].into();
         backups.original_nodes = Some(replace_nodes(&mut store, rehearsal));
     }
     // The state was saved during its run, whose remaining steps are unknown.
@@ -151,23 +157,37 @@ pub(super) fn next_step(store: &Store, backups: &Backups, now: Timestamp) -> Opt
         let is_image = it.item.volume().is_none();
         it.failure.as_ref().is_none_or(|(at, _)| is_image && *at + IMAGE_RETRY_DELAY <= now)
     };
-    let mut due = backups.pending.iter().filter(is_due);
-    if let Some((item, node)) = due.find_map(|it| Some((it, target(store, it.item.volume())?))) {
+    let due = backups.pending.iter().filter(is_due).filter_map(|it| Some((it, destination(store, it)?)));
+    // A node gets its own copy of a volume, and not that of another node.
+    if let Some((item, node)) = due.min_by_key(|(it, _)| namesake(store, &it.item).is_none()) {
         return Some(Step::Restore(item.clone(), node));
     }
-    let (id, availability) = next.held_node.take()?;
-    let paused = store.node(id).filter(|node| node.spec.availability == Availability::Pause);
+    let paused = |id: NodeId| store.node(id).filter(|node| node.spec.availability == Availability::Pause);
     // A task would start with an empty volume if that volume has node scope.
-    if paused.is_some_and(|node| !has_reported(node) || backups.pending.iter().any(|it| it.failure.is_some()))
-    {
-        return None;
-    }
+    let has_failed = backups.pending.iter().any(|it| it.failure.is_some());
+    let is_done = |id: &NodeId| paused(*id).is_none_or(|node| has_reported(node) && !has_failed);
+    let (id, availability) =
+        next.held_nodes.remove_entry(&backups.held_nodes.keys().copied().find(is_done)?)?;
     let mut transaction = put(store, next, now);
-    if let Some(mut node) = paused.map(|it| Node::clone(it)) {
+    if let Some(mut node) = paused(id).map(|it| Node::clone(it)) {
         node.spec.availability = availability;
         transaction.writes.push(Write::update(node.into()));
     }
     Some(Step::Commit(transaction))
+}
+
+/// Pauses a joining `node` while volumes are pending, and returns the write that lets the restore release it.
+pub(crate) fn hold(store: &Store, node: &mut Node) -> Option<Write> {
+    let is_restoring = |it: &&Arc<Backups>| it.pending.iter().any(|it| it.item.volume().is_some());
+    let mut next = Backups::clone(store.backups().filter(is_restoring)?);
+    next.held_nodes.insert(node.id, std::mem::replace(&mut node.spec.availability, Availability::Pause));
+    Some(Write::update(next.into()))
+}
+
+/// Returns the node onto which the leader restores `pending`, or `None` if the item must wait for a node.
+pub fn destination(store: &Store, pending: &PendingItem) -> Option<NodeId> {
+    let other = || target(store, pending.item.volume()).filter(|_| !pending.needs_namesake);
+    namesake(store, &pending.item).or_else(other)
 }
 
 /// Returns whether a pending item is still missing. A user may have restored it, or given it up.
@@ -199,35 +219,65 @@ pub fn target(store: &Store, volume: Option<&str>) -> Option<NodeId> {
     };
     let group = store.volume_group([&name]);
     let services: Vec<_> = store.volume_owners(&name).into_values().chain(group.services.values()).collect();
-    let held = store.backups().and_then(|it| it.held_node).map(|(node, _)| node);
+    let is_held = |node: &Node| store.backups().is_some_and(|it| it.held_nodes.contains_key(&node.id));
     let has = |node: &Node, name: &str| store.volume_sets_named(name).any(|set| set.node == node.id);
     let is_suitable = |node: &Node| {
-        (node.spec.availability == Availability::Active || held == Some(node.id))
+        (node.spec.availability == Availability::Active || is_held(node))
             && services.iter().all(|it| it.spec.task.placement.admits(node))
     };
     let rank = |node: &&Arc<Node>| {
         let neighbours = group.names.iter().filter(|name| has(node, name)).count();
-        (has(node, &name), neighbours, held == Some(node.id))
+        (has(node, &name), neighbours, is_held(node))
     };
     ready.filter(|node| has(node, &name) || is_suitable(node)).max_by_key(rank).map(|node| node.id)
 }
 
-/// Builds the transaction that records the result of restoring `item`. Any restore of a volume completes its pending item.
-pub fn record(store: &Store, item: &Item, mut error: Option<String>, now: Timestamp) -> Transaction {
-    let Some(mut next) = store.backups().map(|it| Backups::clone(it)) else { return Transaction::default() };
-    let is_same = |it: &PendingItem| {
-        it.item == *item || item.volume().is_some_and(|name| it.item.volume() == Some(name))
+/// Returns the node with the hostname in `item`, if that node is ready and may run a service of the volume. Any worker can
+/// take the hostname of a removed node, so the name is not enough to receive that node's data.
+pub fn namesake(store: &Store, item: &Item) -> Option<NodeId> {
+    let Item::Volume { name, host: Some(wanted) } = item else { return None };
+    let node = store.nodes().find(|it| has_reported(it) && host(&it.description.hostname) == *wanted)?;
+    store.volume_owners(name).values().any(|it| it.spec.task.placement.admits(node)).then_some(node.id)
+}
+
+/// Fails if a replica runs with the volume `name` and another saved volume. It would restart with data of two different
+/// times, which corrupts a database that keeps its log apart. A global service cannot be stopped, so it is exempt.
+pub fn check_single(store: &Store, name: &str) -> Result<(), Refusal> {
+    let is_saved = |other: &&String| {
+        let mut saved = store.backups().into_iter().flat_map(|it| it.saved.keys());
+        *other != name && saved.any(|it| it.split('@').next() == Some(other))
     };
-    match &mut error {
-        Some(error) => {
-            sanitize_text(error, MESSAGE_MAX);
-            next.pending
-                .iter_mut()
-                .filter(|it| is_same(it))
-                .for_each(|it| it.failure = Some((now, error.clone())));
-        }
-        None => next.pending.retain(|it| !is_same(it)),
+    let mut running = store
+        .volume_tasks(name)
+        .filter(|it| it.slot > 0 && it.may_be_running() && store.down_node(it).is_none());
+    let found = running.find_map(|it| Some((store.service(it.service)?, it.volumes.iter().find(is_saved)?)));
+    let Some((service, other)) = found else { return Ok(()) };
+    let service = &service.spec.name;
+    let reason = format!(
+        "service {service} also uses volume {other}, and would restart with data of two different times; run `meshctl \
+         service scale {service}=0`, restore the volumes that belong together from one backup, and scale it up again"
+    );
+    Err(Refusal::BackupConflict { reason })
+}
+
+/// Builds the transaction that records the result of restoring `item`. A volume without a host stands for an archive of
+/// any origin, which replaces the pending copies that can go to any node.
+pub fn record(store: &Store, item: &Item, error: Option<String>, now: Timestamp) -> Transaction {
+    let Some(mut next) = store.backups().map(|it| Backups::clone(it)) else { return Transaction::default() };
+    if let Some(mut error) = error {
+        sanitize_text(&mut error, MESSAGE_MAX);
+        next.pending
+            .iter_mut()
+            .filter(|it| it.item == *item)
+            .for_each(|it| it.failure = Some((now, error.clone())));
+        return put(store, next, now);
     }
+    next.pending.retain_mut(|it| {
+        let is_copy = item.volume().is_some() && it.item.volume() == item.volume();
+        let is_done = it.item == *item || (is_copy && item.host().is_none() && !it.needs_namesake);
+        it.needs_namesake |= is_copy;
+        !is_done
+    });
     put(store, next, now)
 }
 

@@ -25,15 +25,28 @@ pub(super) fn newest<'a>(all: &'a [Snapshot], item: &Item, limit: Timestamp) -> 
     all.iter().filter(|it| it.item == *item && it.at <= limit).max_by_key(|it| it.at)
 }
 
-/// Returns the snapshots of images that neither a remaining backup nor the current state needs. `all` holds the snapshots
-/// of one cluster. restic's policy alone would keep the last snapshots of every image forever.
-pub fn expired_images<'a>(store: &Store, all: &'a [Snapshot]) -> Vec<&'a Snapshot> {
-    let runs: BTreeSet<_> = all.iter().filter(|it| it.item == Item::State).map(|it| it.at).collect();
-    let needed = image_references(store);
-    let is_expired = |snapshot: &&Snapshot| {
-        let Item::Image(reference) = &snapshot.item else { return false };
-        let is_last = || newest(all, &snapshot.item, Timestamp(u64::MAX)) == Some(snapshot);
-        !(runs.contains(&snapshot.at) || (needed.contains(reference.as_str()) && is_last()))
+/// Returns the IDs of the snapshots to delete. `all` holds the snapshots of one cluster, and `outdated` the IDs of those
+/// that the retention does not keep if it looks at each item separately.
+///
+/// A complete backup keeps all its items. An image stays only for a remaining backup or for the current state.
+pub fn expired(store: &Store, all: &[Snapshot], outdated: &BTreeSet<String>) -> Vec<String> {
+    let times = |select: &dyn Fn(&Snapshot) -> bool| -> BTreeSet<_> {
+        all.iter().filter(|it| !outdated.contains(&it.id) && select(it)).map(|it| it.at).collect()
     };
-    all.iter().filter(is_expired).collect()
+    let complete = times(&|it| it.ends_complete_run);
+    let with_volumes = times(&|it| it.item.volume().is_some());
+    let states = times(&|it| {
+        it.item == Item::State && (with_volumes.contains(&it.at) || complete.last() <= Some(&it.at))
+    });
+    let needed = image_references(store);
+    let is_kept = |snapshot: &Snapshot| match &snapshot.item {
+        _ if complete.contains(&snapshot.at) => true,
+        Item::Volume { .. } => !outdated.contains(&snapshot.id),
+        Item::State => states.contains(&snapshot.at),
+        Item::Image(reference) => {
+            let is_last = || newest(all, &snapshot.item, Timestamp(u64::MAX)) == Some(snapshot);
+            states.contains(&snapshot.at) || (needed.contains(reference.as_str()) && is_last())
+        }
+    };
+    all.iter().filter(|it| !is_kept(it)).map(|it| it.id.clone()).collect()
 }

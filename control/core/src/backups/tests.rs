@@ -192,8 +192,44 @@ fn image_expires_with_its_last_backup_unless_it_is_in_use() {
         snapshot(data("gone"), 1),
         snapshot(Item::State, 2),
     ];
-    let expired: Vec<_> = expired_images(&cluster.store, &all).into_iter().map(|it| &it.id).collect();
-    assert_eq!(expired, ["old:11", "mesh/whoami:11"]);
+    assert_eq!(expired(&cluster.store, &all, &[].into()), ["old:11", "mesh/whoami:11"]);
+}
+
+#[test]
+fn partial_run_displaces_no_volume_of_a_complete_backup() {
+    let complete = |day| Snapshot { ends_complete_run: true, ..snapshot(Item::State, day) };
+    let mut all = vec![snapshot(Item::State, 1), complete(2), complete(3), snapshot(Item::State, 4)];
+    all.extend([1, 2, 3, 4].map(|day| snapshot(data("data"), day)));
+    let outdated = [1, 4, 5, 6].map(|index| all[index].id.clone());
+    assert_eq!(
+        expired(&cluster().store, &all, &outdated.into()),
+        [0, 1, 4, 5].map(|index| all[index].id.clone())
+    );
+}
+
+#[test]
+fn volume_is_not_restored_apart_from_those_of_its_running_task() {
+    let mut cluster = cluster();
+    let db = start(&mut cluster, 2, with_volumes("db", "n2", &["data", "wal"]));
+    assert!(restore::check_single(&cluster.store, "data").is_ok());
+    edit(&mut cluster, |it| it.saved.extend([("wal".to_owned(), Timestamp::ZERO)]));
+    assert!(restore::check_single(&cluster.store, "data").is_err());
+    cluster.scale_service(db, 0).unwrap();
+    cluster.run_for(MINUTE);
+    assert!(restore::check_single(&cluster.store, "data").is_ok());
+}
+
+#[test]
+fn copy_goes_only_to_a_namesake_that_may_run_its_service() {
+    let mut cluster = cluster();
+    start(&mut cluster, 2, with_volumes("db", "n2", &["data"]));
+    let target = |host: &str| {
+        restore::namesake(
+            &cluster.store,
+            &Item::Volume { name: "data".to_owned(), host: Some(host.to_owned()) },
+        )
+    };
+    assert_eq!([target("n2"), target("n3")], [Some(NodeId::from_bits(2)), None]);
 }
 
 /// Replaces the cluster with a rehearsal of the state of `day` on a new node. Returns the omitted volumes.
@@ -203,7 +239,9 @@ fn rehearse(cluster: &mut VirtualCluster, snapshots: &[Snapshot], day: u32) -> V
     // The virtual cluster restores on the machine of node 1, so that node must have been wiped.
     let node = NodeId::from_bits(1);
     let rehearsal = Rehearsal { node, availability: Availability::Active, worker_port: 2377 };
-    let source = Source { repository: &repository("/a"), at: Timestamp::ZERO + DAY * day, snapshots };
+    let at = Timestamp::ZERO + DAY * day;
+    let takes_newer = snapshots.iter().all(|it| it.item != Item::State || it.at <= at);
+    let source = Source { repository: &repository("/a"), at, takes_newer, snapshots };
     let (state, omitted) = restore::prepare(state, source, Some(rehearsal), &mut Seeded(7));
     [2, 3].map(NodeId::from_bits).into_iter().for_each(|old| cluster.silence(old));
     cluster.restore(&state);

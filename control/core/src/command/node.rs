@@ -52,7 +52,8 @@ pub fn join_node(store: &Store, request: JoinNode, now: Timestamp) -> Result<Tra
     node.status.nat_addr = nat_addr;
     admit(store, &mut node, source)?;
     disambiguate_hostname(store, &mut node);
-    Ok(Transaction { at: now, writes: vec![Write::create(node.into())] })
+    let hold = crate::backups::restore::hold(store, &mut node);
+    Ok(Transaction { at: now, writes: [Write::create(node.into())].into_iter().chain(hold).collect() })
 }
 
 /// Returns a node other than `id` that has this host name, ignoring case. Nodes that have left the cluster are skipped.

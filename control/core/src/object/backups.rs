@@ -49,9 +49,9 @@ pub struct Backups {
     /// The part of a cluster restore that has not happened yet.
     #[n(12)]
     pub pending: Vec<PendingItem>,
-    /// The node that is paused until the pending items are restored, and its availability after that.
+    /// The nodes that are paused until they have their pending volumes, and the availability of each after that.
     #[n(13)]
-    pub held_node: Option<(NodeId, Availability)>,
+    pub held_nodes: BTreeMap<NodeId, Availability>,
     /// The nodes of the original cluster, while this cluster is a rehearsal of its restore.
     #[n(14)]
     pub original_nodes: Option<Vec<OriginalNode>>,
@@ -185,6 +185,9 @@ pub struct PendingItem {
     /// The time and the message of the last failure.
     #[n(3)]
     pub failure: Option<(Timestamp, String)>,
+    /// Whether another copy of the volume has been restored, so that this copy waits for a node with its own hostname.
+    #[n(4)]
+    pub needs_namesake: bool,
 }
 
 /// A node of the cluster whose backup a rehearsal has restored.
@@ -200,6 +203,11 @@ pub struct OriginalNode {
 }
 
 impl Item {
+    /// Returns the node whose copy of a volume with node scope this is.
+    pub fn host(&self) -> Option<&str> {
+        if let Self::Volume { host, .. } = self { host.as_deref() } else { None }
+    }
+
     /// Returns `state`, `image` or `volume`.
     pub fn kind(&self) -> &'static str {
         match self {

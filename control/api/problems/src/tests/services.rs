@@ -166,6 +166,6 @@ fn runtime_error_is_only_in_the_detail() {
     let mut task = cluster.live(id).remove(0);
     (task.status.state, task.status.cause) = (TaskState::Rejected, None);
     task.status.err = "cannot mount with password=hunter2".to_owned();
-    let trouble = replicas::describe(&cluster.store, &task);
-    assert!(trouble.detail.contains("hunter2") && !trouble.cause.contains("hunter2"), "{trouble:?}");
+    let fault = replicas::describe(&cluster.store, &task);
+    assert!(fault.detail.contains("hunter2") && !fault.cause.contains("hunter2"), "{fault:?}");
 }

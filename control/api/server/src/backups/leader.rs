@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::body::Bytes;
+use axum::http::StatusCode;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
-use mesh_core::backups::{self, Capture, Step, captures, expired_images, image_references, restore};
+use mesh_core::backups::{self, Capture, Step, captures, expired, image_references, restore};
 use mesh_core::id::NodeId;
 use mesh_core::object::{BackupRun, Backups, Item, PendingItem, RepositoryCheck};
 use mesh_core::store::{Store, Transaction};
@@ -34,6 +35,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time limit for saving an image or the volumes of one task. It bounds how long a worker can hold up the run.
 const ITEM_TIMEOUT: Duration = Duration::from_hours(12);
+
+/// Number of times that a restore is repeated while its node is unavailable, as it is for a moment after it has joined.
+const START_RETRIES: usize = 10;
 
 /// Performs the steps whenever this node is the leader. Never returns.
 pub async fn run(api: BackupApi) {
@@ -103,10 +107,19 @@ async fn restore_item(
 ) -> Result<(), ApiError> {
     let PendingItem { item, snapshot, .. } = pending;
     let receive = async |archive| match item.volume() {
-        Some(name) => restore_onto(&api.cluster_api(), name, node, false, archive).await.map(drop),
+        Some(name) => {
+            restore_onto(&api.cluster_api(), name, item.host(), node, false, archive).await.map(drop)
+        }
         None => receive_image(api, &item.name(), archive).await,
     };
-    let error = fetch(restic, snapshot, item, receive).await.err().map(|error| error.to_string());
+    let mut result = fetch(restic, snapshot, item, receive).await;
+    for _ in 0..START_RETRIES {
+        if result.as_ref().is_err_and(|error| error.status() == StatusCode::SERVICE_UNAVAILABLE) {
+            sleep(INTERVAL * 2).await;
+            result = fetch(restic, snapshot, item, receive).await;
+        }
+    }
+    let error = result.err().map(|error| error.to_string());
     tracing::info!(%item, error, "restore from the backup has ended");
     let record = |store: &Store, _: &mut dyn mesh_core::id::Entropy| {
         Ok(((), restore::record(store, item, error.clone(), now())))
@@ -174,6 +187,7 @@ impl Runner<'_> {
             let late = |_| conflict(format!("it took more than {} hours", ITEM_TIMEOUT.as_secs() / 3600));
             let written = timeout(ITEM_TIMEOUT, write).await.map_err(late)??;
             self.restic.complete(&written, is_partial_run).await?;
+            self.restic.verify(items, self.run.started_at).await?;
             Ok::<u64, ApiError>(written.iter().map(|it| it.data_added).sum())
         };
         match save.await {
@@ -277,10 +291,8 @@ impl Runner<'_> {
             }
         }
         let delete = async {
-            self.restic.apply_retention(&backups.settings).await?;
-            self.restic
-                .prune(|all| expired_images(&store, all).into_iter().map(|it| it.id.clone()).collect())
-                .await
+            let outdated = self.restic.outdated(&backups.settings).await?;
+            self.restic.prune(|all| expired(&store, all, &outdated)).await
         };
         match delete.await {
             Ok(()) => Ok(()),

@@ -3,12 +3,14 @@
 //! Each item is a snapshot with one file, and the snapshot's host names the cluster. restic saves a truncated input like
 //! any other, so a snapshot counts only once a second command has given it the tag [`COMPLETE`].
 
+use std::collections::BTreeSet;
 use std::io;
 use std::process::Stdio;
 use std::time::Duration;
 
 use axum::body::Bytes;
 use axum::http::StatusCode;
+use futures_util::future::FusedFuture;
 use futures_util::{FutureExt, Stream, StreamExt};
 use mesh_api::backup::password_in;
 use mesh_core::backups::{CHECK_PARTS, Snapshot};
@@ -29,6 +31,9 @@ const IMAGE_TAG: &str = "image=";
 const HOST_PREFIX: &str = "mesh-";
 /// The start of the lines that restic relays from ssh.
 const SSH_PREFIX: &str = "subprocess ssh: ";
+const NO_BUCKET: &str = "bucket does not exist";
+/// Errors of S3 that newer versions of restic retry for 15 minutes.
+const PERMANENT: [&str; 4] = [NO_BUCKET, "Access Denied", "Access Key Id", "access key ID"];
 const STATE_FILE: &str = "cluster.state";
 
 /// Time limit of a command for which a user waits. Newer versions of restic retry a request for 15 minutes.
@@ -135,8 +140,9 @@ fn file_name(item: &Item) -> String {
     }
 }
 
-/// Reads restic's standard error into `lines`. Keeps the first lines and the last one, without stack traces.
-async fn read_errors(stderr: ChildStderr, lines: &mut Vec<String>) {
+/// Reads restic's standard error into `lines`. Keeps the first lines and the last one, without stack traces. Returns `true`
+/// as soon as an error appears that restic would retry in vain.
+async fn read_errors(stderr: ChildStderr, lines: &mut Vec<String>) -> bool {
     #[derive(Deserialize)]
     struct ExitError {
         message: String,
@@ -168,7 +174,11 @@ async fn read_errors(stderr: ChildStderr, lines: &mut Vec<String>) {
                 lines.push(line);
             }
         }
+        if text.contains("retrying after") && PERMANENT.iter().any(|it| text.contains(it)) {
+            return true;
+        }
     }
+    false
 }
 
 async fn read_output(stdout: ChildStdout) -> io::Result<Vec<u8>> {
@@ -221,11 +231,13 @@ impl Restic {
             let mut errors = std::pin::pin!(read_errors(stderr, &mut lines).fuse());
             let outcome = tokio::select! {
                 outcome = finish => outcome,
-                never = async { errors.as_mut().await; std::future::pending().await } => never,
+                true = errors.as_mut() => Err(None),
             };
             drop(child.start_kill());
             // A child of restic may keep the pipe open.
-            drop(timeout(Duration::from_secs(1), errors).await);
+            if !errors.is_terminated() {
+                drop(timeout(Duration::from_secs(1), errors).await);
+            }
             outcome
         };
         outcome
@@ -245,7 +257,9 @@ impl Restic {
             .fold(lines.join("; "), |text, secret| text.replace(secret, "***"))
         {
             text if text.contains("wrong password or no key found") => ResticError::WrongPassword,
-            text if text.contains("unable to open config file") => ResticError::Unopened(text),
+            text if text.contains("unable to open config file") || text.contains(NO_BUCKET) => {
+                ResticError::Unopened(text)
+            }
             text if text.contains("repository is already locked") => ResticError::Locked(text),
             text => ResticError::Failed(text),
         }
@@ -336,6 +350,16 @@ impl Restic {
         self.locking(&args, STALL_TIMEOUT).await
     }
 
+    /// Fails unless each item has a complete snapshot with the time `at`. `restic tag` succeeds even if it saves no tag.
+    pub async fn verify(&self, items: &[Item], at: Timestamp) -> Result<(), ResticError> {
+        let mut all = self.snapshots().await?;
+        all.retain(|it| it.cluster == self.cluster && it.at == at);
+        if items.iter().all(|item| all.iter().any(|it| it.item == *item)) {
+            return Ok(());
+        }
+        Err(ResticError::Failed("it could not mark the snapshot as complete".to_owned()))
+    }
+
     /// Sends the file in a snapshot to `to`, and marks the end only if restic has verified all of it. Succeeds early if
     /// the receiver is dropped. Writes nothing to the repository.
     pub async fn read(&self, snapshot: &str, item: &Item, to: Sender) -> Result<(), ResticError> {
@@ -362,16 +386,24 @@ impl Restic {
         self.locking(&["check", "--quiet", &extent], MAINTENANCE_TIMEOUT).await
     }
 
-    /// Forgets this cluster's complete snapshots that the retention does not keep. The policy applies to each file
-    /// separately, so it keeps the last snapshot of every volume.
-    pub async fn apply_retention(&self, settings: &BackupSettings) -> Result<(), ResticError> {
+    /// Returns the IDs of this cluster's complete snapshots that the retention does not keep. The policy applies to each
+    /// file separately, so it keeps the last snapshot of every volume. The states of partial runs displace no others.
+    pub async fn outdated(&self, settings: &BackupSettings) -> Result<BTreeSet<String>, ResticError> {
+        #[derive(Deserialize)]
+        struct Group {
+            remove: Option<Vec<Listed>>,
+        }
         let BackupSettings { keep_daily, keep_weekly, keep_monthly, .. } = settings;
         let command = format!(
-            "forget --quiet --host {} --tag {COMPLETE} --group-by paths --keep-last 1 --keep-within 1d --keep-daily \
-             {keep_daily} --keep-weekly {keep_weekly} --keep-monthly {keep_monthly}",
+            "forget --dry-run --no-lock --json --host {} --tag {COMPLETE} --group-by paths,tags --keep-last 1 --keep-within 1d \
+             --keep-daily {keep_daily} --keep-weekly {keep_weekly} --keep-monthly {keep_monthly}",
             self.host()
         );
-        self.locking(&command.split(' ').collect::<Vec<_>>(), MAINTENANCE_TIMEOUT).await
+        let output = self.output(&command.split(' ').collect::<Vec<_>>(), STALL_TIMEOUT).await?;
+        // Without snapshots, restic prints nothing.
+        let groups = serde_json::Deserializer::from_slice(&output).into_iter::<Option<Vec<Group>>>().next();
+        let groups = groups.transpose().map_err(io::Error::from)?.flatten().unwrap_or_default();
+        Ok(groups.into_iter().flat_map(|it| it.remove).flatten().map(|it| it.id).collect())
     }
 
     /// Forgets this cluster's incomplete snapshots and those that `select` returns. Then deletes the unused data.

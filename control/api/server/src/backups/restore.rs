@@ -95,11 +95,14 @@ pub async fn volume(
     let restic = api.restic(&backups::configured(&api.store().await?)?.repository);
     let all = restic.snapshots().await?;
     let Snapshot { id, item, .. } = find(&all, params.text("snapshot"), "volume")?.clone();
-    let node = target(&api.store().await?, &name, &item, params.text("node"))?;
+    let store = api.store().await?;
+    restore::check_single(&store, &name)?;
+    let node = target(&store, &name, &item, params.text("node"))?;
     // The stopped tasks must be restarted even if the client disconnects.
     detach(async move {
         let cluster = api.cluster_api();
-        let receive = |archive| restore_onto(&cluster, &name, node, params.flag("force"), archive);
+        let receive =
+            |archive| restore_onto(&cluster, &name, item.host(), node, params.flag("force"), archive);
         fetch(&restic, &id, &item, receive).await.map(JsonResponse)
     })
     .await
@@ -107,12 +110,11 @@ pub async fn volume(
 
 /// Returns the node onto which `item` is restored as the volume `name`.
 fn target(store: &Store, name: &str, item: &Item, selected: &str) -> Result<NodeId, ApiError> {
-    let is_pending = store.backups().is_some_and(|it| it.pending.iter().any(|it| it.item == *item));
+    let pending = store.backups().and_then(|it| it.pending.iter().find(|it| it.item == *item));
     let found = match item {
         _ if !selected.is_empty() => Some(store.find_node(selected).map_err(Refusal::from)?.id),
-        Item::Volume { host: Some(host), .. } if !is_pending => {
-            store.find_node(host).ok().map(|node| node.id)
-        }
+        _ if let Some(pending) = pending => restore::destination(store, pending),
+        Item::Volume { host: Some(_), .. } => restore::namesake(store, item),
         _ if store.volume(name).is_none() => {
             restore::target(store, item.volume()).or(restore::target(store, None))
         }
@@ -130,7 +132,7 @@ pub async fn cluster(
     State(api): State<BackupApi>,
     Json(request): Json<ClusterRestoreRequest>,
 ) -> Result<JsonResponse<ClusterRestored>, ApiError> {
-    let ClusterRestoreRequest { repository, snapshot, keep_nodes, mut node } = request;
+    let ClusterRestoreRequest { repository, snapshot, newer_volumes, keep_nodes, mut node } = request;
     let restic = api.restic(&convert::repository(&repository)?);
     let rehearsal = (!keep_nodes).then(|| rehearse(&mut node)).transpose()?;
     let mut snapshots = restic.snapshots().await?;
@@ -141,7 +143,8 @@ pub async fn cluster(
     if rehearsal.is_some() {
         check_no_volumes(&api, &state).await?;
     }
-    let source = Source { repository: &restic.repository, at, snapshots: &snapshots };
+    let source =
+        Source { repository: &restic.repository, at, takes_newer: newer_volumes, snapshots: &snapshots };
     let (state, omitted) = restore::prepare(state, source, rehearsal, &mut SystemEntropy);
     let pending = backups::configured(&state)?.pending.iter().map(convert::pending).collect();
     Ok(JsonResponse(ClusterRestored {

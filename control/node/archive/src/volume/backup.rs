@@ -3,6 +3,7 @@
 //! Holes use the old GNU sparse format, and extended attributes use PAX records with the prefix `SCHILY.xattr.`. Tar
 //! cannot store sockets, and modification times are rounded down to whole seconds. [`seal`] describes the digest.
 
+use std::borrow::Cow;
 use std::cell::RefCell;
 use std::error::Error;
 use std::fs::File;
@@ -20,6 +21,7 @@ use super::seal::{self, ANNOUNCEMENT, Hashed};
 use super::stamp::Stamp;
 use super::writer::{Writer, invalid};
 use super::{Entry, EntryKind, as_bytes, as_path};
+use crate::pax::long_name;
 use crate::{pax_records, with_path};
 
 const XATTR_PREFIX: &str = "SCHILY.xattr.";
@@ -145,8 +147,7 @@ pub fn read_tar(top: &Path, from: impl Read) -> io::Result<bool> {
     loop {
         headers.replace(Some(Vec::new()));
         let Some(mut stored) = entries.next().transpose()? else { break };
-        let xattrs = read_xattrs(&headers.take().unwrap_or_default())?;
-        let Some(entry) = read_entry(&stored, xattrs)? else {
+        let Some(entry) = read_entry(&stored, &headers.take().unwrap_or_default())? else {
             buffer.clear();
             (&mut stored).take(TAR_BLOCK).read_to_end(&mut buffer)?;
             is_announced |= buffer == ANNOUNCEMENT;
@@ -176,15 +177,17 @@ pub fn read_tar(top: &Path, from: impl Read) -> io::Result<bool> {
 
 /// Returns the metadata of a tar entry, or `None` for a PAX global header. Fails if the entry is malformed or has an
 /// unsupported type.
-fn read_entry(
-    stored: &tar::Entry<'_, impl Read>,
-    xattrs: Vec<(ByteVec, ByteVec)>,
-) -> io::Result<Option<Entry>> {
+fn read_entry(stored: &tar::Entry<'_, impl Read>, headers: &[u8]) -> io::Result<Option<Entry>> {
+    let xattrs = read_xattrs(headers)?;
     if stored.header().entry_type() == EntryType::XGlobalHeader {
         return Ok(None);
     }
     let header = stored.header();
-    let target = || stored.link_name_bytes().ok_or_else(|| invalid("a link has no target"));
+    let path = long_name(headers, EntryType::GNULongName, "path")?.map_or(header.path_bytes(), Cow::from);
+    let target = || {
+        let long = long_name(headers, EntryType::GNULongLink, "linkpath")?.map(Cow::from);
+        long.or(header.link_name_bytes()).ok_or_else(|| invalid("a link has no target"))
+    };
     let device = || {
         let number = makedev(header.device_major()?.unwrap_or(0), header.device_minor()?.unwrap_or(0));
         io::Result::Ok(EntryKind::Special(number))
@@ -203,7 +206,7 @@ fn read_entry(
     };
     let id = |id: u64| u32::try_from(id).map_err(|_| invalid("a user or group ID is out of range"));
     Ok(Some(Entry {
-        path: relative(&stored.path_bytes()),
+        path: relative(&path),
         kind,
         mode: file_type.as_raw_mode() | (header.mode()? & 0o7777),
         owner: (id(header.uid()?)?, id(header.gid()?)?),

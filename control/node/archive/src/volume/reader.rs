@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use minicbor::bytes::ByteVec;
 use rustix::fs::{Mode, OFlags, SeekFrom, lgetxattr, llistxattr, open, seek};
@@ -23,13 +24,28 @@ pub const BLOCK_SIZE: u64 = 64 << 10;
 /// Maximum size in bytes of an extended attribute's value, and of a file's list of attribute names (xattr(7)).
 const XATTR_MAX: usize = 64 << 10;
 
+/// Total time for which one walk waits for leases (fcntl(2)). A blocking open would wait 45 seconds for each file.
+const LEASE_WAIT: Duration = Duration::from_secs(5);
+const LEASE_RETRY: Duration = Duration::from_millis(5);
+
+/// Length in bytes from which a path is long, and the maximum total length of such paths. Callers keep all paths in memory,
+/// and a file with a long path costs its owner no more than any other.
+const LONG_PATH: usize = 1 << 10;
+const LONG_PATHS_MAX: usize = 64 << 20;
+
 type Visit<'a> = dyn FnMut(Entry, Option<&File>) -> io::Result<()> + 'a;
 
 /// Calls `visit` for each entry of the tree at `top`, sorted by path. For a regular file, `visit` also receives the
 /// open file. Skips entries that disappear during the walk.
 pub fn walk(top: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
     let top = open(top, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-    let mut walker = Walker { visit, links: HashMap::new(), buffer: vec![0; XATTR_MAX] };
+    let mut walker = Walker {
+        visit,
+        links: HashMap::new(),
+        buffer: vec![0; XATTR_MAX],
+        lease_wait: Duration::ZERO,
+        long_paths: 0,
+    };
     crate::walk::walk(&top, |parent, name, path| walker.visit(parent, name, path))
 }
 
@@ -38,10 +54,16 @@ struct Walker<'a, 'v> {
     /// The path at which each hard-linked file was first seen, keyed by device and inode number.
     links: HashMap<(u64, u64), PathBuf>,
     buffer: Vec<u8>,
+    lease_wait: Duration,
+    long_paths: usize,
 }
 
 impl Walker<'_, '_> {
     fn visit(&mut self, parent: &OwnedFd, name: &OsStr, path: &Path) -> io::Result<Option<Descent>> {
+        self.long_paths += path.as_os_str().len().saturating_sub(LONG_PATH);
+        if self.long_paths > LONG_PATHS_MAX {
+            return Err(with_path(path, &io::Error::other("too many files have very long paths")));
+        }
         let (entry, opened) = match check_length(path).and_then(|()| self.read(&path_in(parent, name), path))
         {
             Err(error) if is_gone(&error) => return Ok(None),
@@ -72,7 +94,7 @@ impl Walker<'_, '_> {
             found = handle.metadata()?;
             if found.is_dir() || found.is_file() {
                 let handle = OwnedFd::from(handle);
-                opened = Some(File::open(path_in(&handle, OsStr::new("")).components().as_path())?);
+                opened = Some(self.open(path_in(&handle, OsStr::new("")).components().as_path())?);
             }
         }
         let xattrs = self.xattrs(at)?;
@@ -81,6 +103,19 @@ impl Walker<'_, '_> {
         let (owner, modified) =
             ((found.uid(), found.gid()), (found.mtime(), found.mtime_nsec().try_into().unwrap_or(0)));
         Ok((Entry { path: as_bytes(path), kind, mode: found.mode(), owner, modified, xattrs }, opened))
+    }
+
+    fn open(&mut self, at: &Path) -> io::Result<File> {
+        loop {
+            match open(at, OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()) {
+                Err(Errno::WOULDBLOCK) if self.lease_wait < LEASE_WAIT => std::thread::sleep(LEASE_RETRY),
+                Err(Errno::WOULDBLOCK) => {
+                    return Err(io::Error::other("a process keeps a lease on the file"));
+                }
+                opened => return Ok(opened?.into()),
+            }
+            self.lease_wait += LEASE_RETRY;
+        }
     }
 
     fn kind(&mut self, at: &Path, path: &Path, found: &Metadata) -> io::Result<EntryKind> {

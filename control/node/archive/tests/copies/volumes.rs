@@ -37,7 +37,8 @@ fn sample() -> TempDir {
         sparse.write_all_at(&[7; 4096], megabyte << 20).unwrap();
     }
     for (path, name) in [("setuid", "user.a"), ("a", "user.b"), ("escape", "trusted.c")] {
-        lsetxattr(dir.path().join(path), name, b"\0\xff\nvalue", XattrFlags::empty()).unwrap();
+        let value = b"\0\xff\n13 path=../x\n14 linkpath=x\n9 size=1\n8 uid=1\nvalue";
+        lsetxattr(dir.path().join(path), name, value, XattrFlags::empty()).unwrap();
     }
     dir
 }
@@ -188,6 +189,20 @@ mod needs_root {
         assert_eq!(read(&foreign), Some(false));
         foreign[1024..].fill(0);
         assert_eq!(read(&foreign), None);
+    }
+
+    #[test]
+    fn lease_fails_backup_instead_of_stalling_it() {
+        let source = TempDir::new().unwrap();
+        let hold = "import fcntl, signal, sys; signal.signal(signal.SIGIO, signal.SIG_IGN); file = open('leased', 'w')
+fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK); print(flush=True); sys.stdin.read()";
+        let mut python = Command::new("python3");
+        python.args(["-c", hold]).current_dir(&source).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut holder = python.spawn().unwrap();
+        holder.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let result = write_tar(source.path(), Vec::new());
+        holder.wait().unwrap();
+        assert_eq!(result.unwrap_err().to_string(), "leased: a process keeps a lease on the file");
     }
 
     #[test]

@@ -359,7 +359,7 @@ pub async fn restore(
                 "no reachable node has a current copy of volume {name}; select a node with --node"
             ))
         })?;
-        restore_onto(&api, &name, node, params.flag("force"), archive).await.map(Json)
+        restore_onto(&api, &name, None, node, params.flag("force"), archive).await.map(Json)
     };
     // The stopped tasks must be restarted even if the client disconnects.
     tokio::join!(read, detach(restore)).1
@@ -367,9 +367,11 @@ pub async fn restore(
 
 /// Replaces the contents of the volume `name` on `node` with `archive`, and restarts the volume's tasks. Without `force`,
 /// fails if any node has or may have data in that volume.
+/// `origin` is the [host](Item::host) of the archive, if it comes from the repository.
 pub async fn restore_onto(
     api: &ClusterApi,
     name: &str,
+    origin: Option<&str>,
     node: NodeId,
     force: bool,
     archive: Receiver,
@@ -400,7 +402,7 @@ pub async fn restore_onto(
         |node| inventory.current(name).chain(inventory.failures.iter().map(|it| it.0)).any(|it| it == node);
     commit(replicated.as_ref(), |store, entropy| {
         let mut transaction = record_volume(store, name, node, may_have_copy, now(), entropy);
-        let item = Item::Volume { name: name.to_owned(), host: None };
+        let item = Item::Volume { name: name.to_owned(), host: origin.map(str::to_owned) };
         transaction.writes.extend(restore::record(store, &item, None, now()).writes);
         Ok(((), transaction))
     })
