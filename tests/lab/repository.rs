@@ -169,6 +169,7 @@ fn volume_and_cluster_are_restored_from_repository() {
     assert!(restored.code == 0 && restored.stderr.contains("real credentials"), "{restored:?}");
     let read = "meshctl exec db.1 sh -c 'read note </data/note; echo $note'";
     lab.wait("the restored database", || (desk.on(3, read).stdout == "saved\n").then_some(()));
+    desk.on(3, "meshctl image inspect sqlite:3").ok();
     let status = desk.on(3, "meshctl status");
     assert!(status.code == 1 && status.stdout.contains("is a rehearsal"), "{status:?}");
     desk.refuses(3, "meshctl backup run", "is a rehearsal");
@@ -409,4 +410,23 @@ fn each_copy_of_a_volume_is_restored_before_its_task_starts() {
         .map(|(node, volume)| fs::read_to_string(file(node, volume)).unwrap());
     assert_eq!(notes, ["logs of n1", "logs of n2", "data of n2"]);
     desk.on(3, "meshctl backup confirm --force").ok();
+}
+
+#[test]
+#[ignore = "slow"]
+fn newer_copy_of_a_returned_node_outlasts_a_move_back() {
+    let lab = Lab::up("moveback", 2);
+    let desk = Desk::with_directory(&lab);
+    start_database(&desk, "");
+    desk.on(1, "meshctl backup run; meshctl node update --availability active n1").ok();
+    fs::write(in_volume(&lab, "note").unwrap(), "newer").unwrap();
+    lab.fault(&["crash", "n2"]);
+    lab.wait_node_status(2, "down");
+    desk.on(1, "meshctl backup restore --force --node n1 data").ok();
+    lab.fault(&["start", "n2"]);
+    lab.wait("the stale copy", || lab.must("volume ls --cluster").contains("stale").then_some(()));
+    lab.must("volume move data n2");
+    assert_eq!(note(&lab), "saved");
+    let kept = "meshctl volume backup --node n2 $(meshctl volume ls --cluster -q | grep before-restore) - | tar -xO note";
+    assert_eq!(desk.on(1, kept).ok(), "newer");
 }

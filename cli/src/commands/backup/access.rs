@@ -83,7 +83,8 @@ impl RepositoryFlags {
         access.variables = variables.extract_if(.., |name, _| access.reads_variable(name)).collect();
         if let Some((path, name)) = self.env_file.as_ref().zip(variables.keys().next()) {
             return usage(format!(
-                "{path} sets {name}, which mesh does not pass to restic for this kind of repository"
+                "{path} sets {name}, which mesh does not pass to restic for this kind of repository; check that the repository \
+                 starts with its prefix, such as s3:"
             ));
         }
         if let Some(key) = &self.ssh_key {

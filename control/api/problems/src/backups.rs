@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use mesh_api::status::Severity::{Advice, Warning};
 use mesh_api::status::{Problem, ProblemKind as Kind, SubjectKind};
 use mesh_convert::time_text;
-use mesh_core::backups::captures;
+use mesh_core::backups::{captures, restore};
 use mesh_core::object::{Backups, Item, PendingItem};
 use mesh_core::spec::Role;
 use mesh_core::store::Store;
@@ -62,7 +62,8 @@ fn pending(store: &Store, pending: &PendingItem) -> Problem {
         (None, _) => ("is being restored from the backup".to_owned(), "meshctl status".to_owned()),
         (Some(reason), None) => (format!("is not restored yet: {reason}"), "meshctl backup ls".to_owned()),
         (Some(reason), Some(_)) => {
-            (format!("is not restored: {reason}"), format!("meshctl backup restore {}", item.name()))
+            let node = if restore::destination(store, pending).is_some() { "" } else { " --node NODE" };
+            (format!("is not restored: {reason}"), format!("meshctl backup restore {}{node}", item.name()))
         }
     };
     match item.volume() {

@@ -240,6 +240,13 @@ pub fn namesake(store: &Store, item: &Item) -> Option<NodeId> {
     store.volume_owners(name).values().any(|it| it.spec.task.placement.admits(node)).then_some(node.id)
 }
 
+/// Splits the pinned `reference` into its tag and its image ID, if the latest service with that tag uses this image.
+pub fn current_tag<'a>(store: &Store, reference: &'a str) -> Option<(&'a str, &'a str)> {
+    let (tag, id) = reference.split_once('@')?;
+    let users = store.services().filter(|it| it.spec.task.container.image.split('@').next() == Some(tag));
+    (users.max_by_key(|it| it.meta.updated_at)?.spec.task.container.image == reference).then_some((tag, id))
+}
+
 /// Fails if a replica runs with the volume `name` and another saved volume. It would restart with data of two different
 /// times, which corrupts a database that keeps its log apart. A global service cannot be stopped, so it is exempt.
 pub fn check_single(store: &Store, name: &str) -> Result<(), Refusal> {

@@ -301,6 +301,20 @@ fn rehearsal_starts_no_task_without_its_data() {
 }
 
 #[test]
+fn service_starts_once_its_constraint_to_a_lost_host_is_removed() {
+    let mut cluster = cluster();
+    let mut spec = with_volumes("db", "n2", &["data"]);
+    spec.task.placement.constraints.push("node.hostname==n2".parse().unwrap());
+    let db = start(&mut cluster, 2, spec);
+    rehearse(&mut cluster, &[snapshot(Item::State, 1), snapshot(data("data"), 1)], 1);
+    fetch_items(&mut cluster, "");
+    assert_eq!(cluster.running(db), 0);
+    cluster.update_service(db, |spec| spec.task.placement.constraints.clear()).unwrap();
+    fetch_items(&mut cluster, "");
+    assert_eq!(cluster.running(db), 1);
+}
+
+#[test]
 fn old_node_that_joins_after_a_restore_keeps_its_newer_copy() {
     let mut cluster = cluster();
     let db = start(&mut cluster, 2, with_volumes("db", "n2", &["data"]));

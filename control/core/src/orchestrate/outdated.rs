@@ -94,7 +94,9 @@ fn has_other_spec(store: &Store, service: &Service, task: &Task) -> bool {
     }
     let (mut own, wanted) = (task.spec.canonical(), service.spec.task.canonical());
     let node = task.node.and_then(|node| store.node(node));
-    if node.is_some_and(|node| wanted.placement.admits(node)) {
+    // The scheduler applies the task's own constraints to a task that is only bound to its node.
+    let is_placed = |node| task.status.state >= TaskState::Assigned || task.spec.placement.admits(node);
+    if node.is_some_and(|node| wanted.placement.admits(node) && is_placed(node)) {
         own.placement.clone_from(&wanted.placement);
     }
     own != wanted

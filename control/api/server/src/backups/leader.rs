@@ -127,8 +127,16 @@ async fn restore_item(
     commit(api.docker.cluster.manager()?.as_ref(), record).await
 }
 
+/// Loads an image, and gives it back its tag unless another image has that tag. A later deployment may name the tag.
 async fn receive_image(api: &BackupApi, reference: &str, archive: Receiver) -> Result<(), ApiError> {
-    Ok(api.docker.backend.images().receive(archive, reference).await.map(drop)?)
+    let images = api.docker.backend.images();
+    images.receive(archive, reference).await?;
+    if let Some((tag, id)) = restore::current_tag(&api.store().await?, reference)
+        && images.inspect(tag).await.is_err()
+    {
+        images.tag(id, tag).await?;
+    }
+    Ok(())
 }
 
 /// One run.

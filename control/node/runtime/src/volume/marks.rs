@@ -28,7 +28,7 @@ const REMOVAL_MEMORY: Duration = Duration::from_hours(30 * 24);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Mark {
     /// The ID of the volume set (a group of volumes that move together) that the marked volume belongs to. A volume
-    /// move may overwrite the marked volume only if it has the same set ID.
+    /// move may overwrite the marked volume only if it has the same set ID. It is empty if a user has chosen another copy.
     pub set: String,
     /// The attempt number (`VolumeMove::started`) of the move that still uses this copy, or `None` if the move has
     /// ended. Until then, no other node is guaranteed to have a complete copy.

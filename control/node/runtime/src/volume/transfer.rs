@@ -235,6 +235,7 @@ impl NamedVolume {
         spec.labels.remove(CORRUPT_LABEL);
         let volume = self.volumes.create(spec).await?;
         let (lock, target) = (Self::lock(&volume).await?, volume.mountpoint.clone());
+        self.keep_superseded(&volume).await?;
         let signed = target.clone();
         let pass = Pass::begin(&target, Some(id.clone()));
         // Require the margin only in the first pass, so that it cannot fail a move whose task has been stopped.

@@ -114,6 +114,19 @@ impl NamedVolume {
         })
     }
 
+    /// Moves the contents of a superseded `copy` into a new stale volume. They may have writes that no other copy has, so a
+    /// move must not overwrite them. The caller must hold the volume's lock.
+    pub(super) async fn keep_superseded(&self, copy: &Volume) -> Result<(), RuntimeError> {
+        let has_data = fs::read_dir(&copy.mountpoint).map_err(self.failed())?.next().is_some();
+        if !has_data || self.volumes.marks().get(&self.name) != Some(Mark::default()) {
+            return Ok(());
+        }
+        let kept = self.create_stale_volume().await?;
+        tracing::info!(volume = self.name, kept = kept.spec.name, "keeping the data of a superseded copy");
+        renameat_with(CWD, &copy.mountpoint, CWD, &kept.mountpoint, RenameFlags::EXCHANGE)
+            .map_err(|error| self.refuse(error.to_string()))
+    }
+
     /// Creates an empty stale volume with the name `NAME.before-restore-TIME`.
     async fn create_stale_volume(&self) -> Result<Volume, RuntimeError> {
         let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string();
