@@ -366,7 +366,8 @@ fn shop_returns_on_new_nodes_with_certificate_and_rows() {
     assert_eq!(run["Errors"], serde_json::json!([]));
     assert_not_on_disk(lab, S3_SECRET);
     destroy(lab, 1..=3);
-    ["n4", "n5"].into_iter().for_each(|node| lab.fault(&["start", node]));
+    lab.fault(&["start", "n4"]);
+    lab.fault(&["start", "n5"]);
 
     follow(4, "Restore the cluster", "restore --cluster");
     let join = desk.on(4, "meshctl swarm join-token worker | grep -o 'swarm join .*'").ok();

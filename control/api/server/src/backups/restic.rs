@@ -403,7 +403,7 @@ impl Restic {
         // Without snapshots, restic prints nothing.
         let groups = serde_json::Deserializer::from_slice(&output).into_iter::<Option<Vec<Group>>>().next();
         let groups = groups.transpose().map_err(io::Error::from)?.flatten().unwrap_or_default();
-        Ok(groups.into_iter().flat_map(|it| it.remove).flatten().map(|it| it.id).collect())
+        Ok(groups.into_iter().filter_map(|it| it.remove).flatten().map(|it| it.id).collect())
     }
 
     /// Forgets this cluster's incomplete snapshots and those that `select` returns. Then deletes the unused data.
