@@ -102,6 +102,7 @@ pub struct PendingRestore {
     pub saved_at: String,
     /// The reason why the restore has failed or must wait, or an empty string.
     pub obstacle: String,
+    /// Whether the obstacle is a failure.
     pub has_failed: bool,
 }
 
