@@ -161,7 +161,12 @@ impl<'a> Explainer<'a> {
             let detail = format!("{node} still uses tasks that have ended");
             return Err(obstacle("backends", detail, "meshctl doctor"));
         }
-        self.pass("backends", format!("{node} uses {}{retries}", names.join(", ")));
+        let unused =
+            if total == backends.len() { describe_unused(self.store, route, &backends) } else { None };
+        self.pass(
+            "backends",
+            format!("{node} uses {}{retries}{}", names.join(", "), unused.unwrap_or_default()),
+        );
         if let left @ 1.. = total - backends.len() {
             self.checks.push(unchecked("backends", format!("{left} of the {total} backends")));
         }
@@ -235,6 +240,24 @@ impl<'a> Explainer<'a> {
         };
         policy_finding(self.store, backend.task, &found.verdicts, &rule)
     }
+}
+
+/// Names the nodes that have a ready task but none of the applied `backends`, and the zone to which the backends are confined.
+fn describe_unused(store: &Store, route: &Route<'_>, backends: &[Backend<'_>]) -> Option<String> {
+    let ready = store.service_tasks(route.service.id).filter(|task| task.accepts_connections());
+    let unused = ready
+        .filter_map(|task| task.node)
+        .filter(|node| backends.iter().all(|it| it.task.node != Some(*node)));
+    let names: BTreeSet<_> = unused.map(|node| store.hostname(node)).collect();
+    // A port in host mode never leads to another node.
+    if names.is_empty() || !route.service.endpoint.host_ports().is_empty() {
+        return None;
+    }
+    let zone_of = |node| store.node(node)?.spec.labels.parsed().zone.as_ref();
+    let zone = zone_of(route.node)
+        .filter(|own| backends.iter().all(|it| it.task.node.and_then(zone_of) == Some(own)));
+    let zone = zone.map(|zone| format!(" (zone {zone})")).unwrap_or_default();
+    Some(format!("{zone}; {} avoids {}", store.hostname(route.node), Vec::from_iter(names).join(", ")))
 }
 
 /// Merges the `findings` of one step, one for each of `backends`, into one check per status. Removes the backends for
