@@ -171,6 +171,13 @@ pub fn request_run(store: &Store, trigger: Trigger, now: Timestamp) -> Result<(u
     Ok((backups.next_number(), put(store, next, now)))
 }
 
+impl Store {
+    /// Returns whether the item with this [name](Item::name) has been saved completely at least once.
+    pub fn has_backup(&self, name: &str) -> bool {
+        self.backups().is_some_and(|it| it.saved.contains_key(name))
+    }
+}
+
 impl BackupSettings {
     fn labels(&self) -> Parsed<ServiceValues> {
         let labels = [(label::SCHEDULE, &self.schedule), (label::SCHEDULE_TIMEZONE, &self.time_zone)];

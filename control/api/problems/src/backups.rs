@@ -6,7 +6,7 @@ use mesh_api::status::Severity::{Advice, Warning};
 use mesh_api::status::{Problem, ProblemKind as Kind, SubjectKind};
 use mesh_convert::time_text;
 use mesh_core::backups::{captures, restore};
-use mesh_core::object::{Backups, Item, PendingItem};
+use mesh_core::object::{Backups, PendingItem};
 use mesh_core::spec::Role;
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
@@ -83,8 +83,8 @@ fn enumerate(names: &BTreeSet<String>) -> Option<String> {
 }
 
 fn unsaved_volumes(store: &Store) -> Option<Problem> {
-    let is_saved = |item: &Item| store.backups().is_some_and(|it| it.saved.contains_key(&item.name()));
-    let unsaved = captures(store).into_iter().flat_map(|it| it.items).filter(|item| !is_saved(item));
+    let unsaved =
+        captures(store).into_iter().flat_map(|it| it.items).filter(|item| !store.has_backup(&item.name()));
     let names = enumerate(&unsaved.filter_map(|item| item.volume().map(str::to_owned)).collect())?;
     Some(Problem::new(
         Kind::NoBackup,

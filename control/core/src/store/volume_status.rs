@@ -145,9 +145,9 @@ impl Store {
             "run `meshctl volume use {name} NODE` to continue with a node's copy, or `meshctl volume use --empty \
              {name}` to give up the data"
         );
-        let backups = self.backups();
-        let is_pending = backups.is_some_and(|it| it.pending.iter().any(|it| it.item.volume() == Some(name)));
-        let restore = if backups.is_some_and(|it| it.saved.contains_key(name)) {
+        let is_pending =
+            self.backups().is_some_and(|it| it.pending.iter().any(|it| it.item.volume() == Some(name)));
+        let restore = if self.has_backup(name) {
             format!("run `meshctl backup restore {name}` to continue with its last backup, or ")
         } else {
             String::new()

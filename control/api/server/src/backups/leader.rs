@@ -114,10 +114,11 @@ async fn restore_item(
     };
     let mut result = fetch(restic, snapshot, item, receive).await;
     for _ in 0..START_RETRIES {
-        if result.as_ref().is_err_and(|error| error.status() == StatusCode::SERVICE_UNAVAILABLE) {
-            sleep(INTERVAL * 2).await;
-            result = fetch(restic, snapshot, item, receive).await;
+        if !result.as_ref().is_err_and(|error| error.status() == StatusCode::SERVICE_UNAVAILABLE) {
+            break;
         }
+        sleep(INTERVAL * 2).await;
+        result = fetch(restic, snapshot, item, receive).await;
     }
     let error = result.err().map(|error| error.to_string());
     tracing::info!(%item, error, "restore from the backup has ended");

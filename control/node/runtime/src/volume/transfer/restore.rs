@@ -62,12 +62,16 @@ impl NamedVolume {
     /// volume is marked as stale or moving.
     async fn check_replaceable(&self, overwrite: bool) -> Result<bool, RuntimeError> {
         let volume = self.get().await?;
-        let has_data = fs::read_dir(&volume.mountpoint).map_err(self.failed())?.next().is_some();
+        let has_data = self.has_data(&volume)?;
         let is_occupied = !self.users(&volume).await?.is_empty() || has_data;
         if !overwrite && (is_occupied || self.volumes.marks().get(&self.name).is_some()) {
             return Err(self.refuse("it has data or is in use; add --force to replace its contents"));
         }
         Ok(is_occupied)
+    }
+
+    fn has_data(&self, volume: &Volume) -> Result<bool, RuntimeError> {
+        Ok(fs::read_dir(&volume.mountpoint).map_err(self.failed())?.next().is_some())
     }
 
     /// Extracts and verifies the archive, and exchanges it with the volume's contents. After a failure, the volume is
@@ -117,8 +121,7 @@ impl NamedVolume {
     /// Moves the contents of a superseded `copy` into a new stale volume. They may have writes that no other copy has, so a
     /// move must not overwrite them. The caller must hold the volume's lock.
     pub(super) async fn keep_superseded(&self, copy: &Volume) -> Result<(), RuntimeError> {
-        let has_data = fs::read_dir(&copy.mountpoint).map_err(self.failed())?.next().is_some();
-        if !has_data || self.volumes.marks().get(&self.name) != Some(Mark::default()) {
+        if !self.has_data(copy)? || self.volumes.marks().get(&self.name) != Some(Mark::default()) {
             return Ok(());
         }
         let kept = self.create_stale_volume().await?;
