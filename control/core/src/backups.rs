@@ -176,6 +176,33 @@ impl Store {
     pub fn has_backup(&self, name: &str) -> bool {
         self.backups().is_some_and(|it| it.saved.contains_key(name))
     }
+
+    /// Returns the time of the last backup of `item`, a volume. A backup of an earlier volume with its name does not count.
+    pub fn saved_at(&self, item: &Item) -> Option<Timestamp> {
+        let volume = self.volume(item.volume()?);
+        let since = volume.map(|it| whole_seconds(it.emptied_at.max(it.meta.created_at)));
+        self.backups()?.saved.get(&item.name()).copied().filter(|at| since <= Some(*at))
+    }
+
+    /// Returns the time of the last backup of the copy of the volume `name` on the node `hostname`.
+    pub fn copy_saved_at(&self, name: &str, hostname: &str) -> Option<Timestamp> {
+        let items =
+            [None, Some(contents::host(hostname))].map(|host| Item::Volume { name: name.to_owned(), host });
+        items.iter().filter_map(|item| self.saved_at(item)).max()
+    }
+
+    /// Returns the names of the saved copies of the volume `name`, as [`Item::name`] writes them.
+    pub(crate) fn saved_copies<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a String> {
+        let saved = self.backups().into_iter().flat_map(|it| it.saved.keys());
+        saved.filter(move |it| it.split('@').next() == Some(name))
+    }
+
+    /// Returns whether a task that mounts `name` must wait, because a cluster restore has yet to fetch its copy.
+    pub(crate) fn awaits_restore(&self, name: &str, node: Option<NodeId>) -> bool {
+        let is_for_node = |item| restore::namesake(self, item).is_some_and(|it| node.unwrap_or(it) == it);
+        let mut pending = self.backups().into_iter().flat_map(|it| &it.pending);
+        pending.any(|it| it.item.volume() == Some(name) && (!it.needs_namesake || is_for_node(&it.item)))
+    }
 }
 
 impl BackupSettings {
@@ -255,12 +282,5 @@ impl Backups {
     pub fn overdue_since(&self, now: Timestamp) -> Option<Timestamp> {
         let since = self.succeeded_at.filter(|at| *at <= now).unwrap_or_default().max(self.scheduled_since);
         self.settings.time_after(since).filter(|due| *due + OVERDUE_AFTER <= now)
-    }
-
-    /// Returns the time of the last backup of the copy of the volume `name` on the node `hostname`.
-    pub fn saved_at(&self, name: &str, hostname: &str) -> Option<Timestamp> {
-        let items =
-            [None, Some(contents::host(hostname))].map(|host| Item::Volume { name: name.to_owned(), host });
-        items.iter().filter_map(|item| self.saved.get(&item.name())).copied().max()
     }
 }

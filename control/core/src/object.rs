@@ -449,7 +449,7 @@ impl Task {
     }
 
     /// Returns whether the task's node has been asked to run the task, and has not reported its end.
-    pub(crate) fn may_be_running(&self) -> bool {
+    pub fn may_be_running(&self) -> bool {
         self.desired_state == TaskState::Running && self.is_on_node()
     }
 

@@ -70,7 +70,14 @@ impl Scheduler {
     /// transaction that is being built.
     pub(crate) fn observe(&mut self, store: &Store, change: &Change) {
         self.update_reservations(store, change);
-        if matches!(change, Change::Node(_) | Change::Service(_) | Change::Volume(_) | Change::VolumeSet(_)) {
+        if matches!(
+            change,
+            Change::Node(_)
+                | Change::Service(_)
+                | Change::Volume(_)
+                | Change::VolumeSet(_)
+                | Change::Backups(_)
+        ) {
             self.recheck_volumes();
         }
         match change {

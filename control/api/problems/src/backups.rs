@@ -84,7 +84,7 @@ fn enumerate(names: &BTreeSet<String>) -> Option<String> {
 
 fn unsaved_volumes(store: &Store) -> Option<Problem> {
     let unsaved =
-        captures(store).into_iter().flat_map(|it| it.items).filter(|item| !store.has_backup(&item.name()));
+        captures(store).into_iter().flat_map(|it| it.items).filter(|item| store.saved_at(item).is_none());
     let names = enumerate(&unsaved.filter_map(|item| item.volume().map(str::to_owned)).collect())?;
     Some(Problem::new(
         Kind::NoBackup,

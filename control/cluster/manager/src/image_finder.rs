@@ -113,6 +113,24 @@ pub async fn locate(clients: &NodeClients, store: &Store, references: Vec<String
     located
 }
 
+/// Returns one of the `workers` that has an image with the tag `reference`, unless one of them has pulled that tag.
+pub async fn find_loaded(
+    clients: &NodeClients,
+    workers: impl IntoIterator<Item = NodeId>,
+    reference: &str,
+) -> Option<NodeId> {
+    let mut loaded = None;
+    for node in workers {
+        let Ok((.., stored)) = list(clients, node, Role::Worker).await else { continue };
+        match stored.iter().find(|image| image.tags.iter().any(|tag| tag == reference)) {
+            Some(image) if image.registry_digests.is_empty() => loaded = Some(node),
+            Some(_) => return None,
+            None => {}
+        }
+    }
+    loaded
+}
+
 async fn list(
     clients: &NodeClients,
     node: NodeId,

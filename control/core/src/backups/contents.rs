@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::id::NodeId;
 use crate::label::{Parsed, VolumeScope, VolumeValues};
-use crate::object::{CopyState, Item, ScopeOrigin, StampAction, Volume};
+use crate::object::{CopyState, Item, Node, ScopeOrigin, StampAction, Volume};
 use crate::store::{Store, VolumeObstacle};
 
 /// Volumes that are saved at the same moment, because tasks mount several of them.
@@ -62,8 +62,14 @@ fn copies(store: &Store, volume: &Volume) -> Vec<(Item, Result<NodeId, String>)>
     if volume.scope == VolumeScope::Node {
         let copies = store.volume_copies(name).into_iter();
         let current = copies.filter(|(node, copy)| copy.state == CopyState::Current && is_wanted(node.id));
-        let item = |hostname| Item::Volume { name: name.clone(), host: Some(host(hostname)) };
-        return current.map(|(node, _)| (item(&node.description.hostname), Ok(node.id))).collect();
+        let item =
+            |node: &Node| Item::Volume { name: name.clone(), host: Some(host(&node.description.hostname)) };
+        // Any worker can take the hostname of a removed node, and its backups would displace that node's.
+        let may_continue = |node: &Node| {
+            store.may_have_volume(node, name) || store.volume_sets_named(name).any(|set| set.node == node.id)
+        };
+        let trusted = current.filter(|(node, _)| may_continue(node) || !store.has_backup(&item(node).name()));
+        return trusted.map(|(node, _)| (item(node), Ok(node.id))).collect();
     }
     let node = store.volume_location(name).map(|set| set.node);
     let has_data = volume.stamp.is_some() && volume.pending != Some(StampAction::Create);

@@ -250,10 +250,7 @@ pub fn current_tag<'a>(store: &Store, reference: &'a str) -> Option<(&'a str, &'
 /// Fails if a replica runs with the volume `name` and another saved volume. It would restart with data of two different
 /// times, which corrupts a database that keeps its log apart. A global service cannot be stopped, so it is exempt.
 pub fn check_single(store: &Store, name: &str) -> Result<(), Refusal> {
-    let is_saved = |other: &&String| {
-        let mut saved = store.backups().into_iter().flat_map(|it| it.saved.keys());
-        *other != name && saved.any(|it| it.split('@').next() == Some(other))
-    };
+    let is_saved = |other: &&String| *other != name && store.saved_copies(other).next().is_some();
     let mut running = store
         .volume_tasks(name)
         .filter(|it| it.slot > 0 && it.may_be_running() && store.down_node(it).is_none());

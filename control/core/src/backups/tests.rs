@@ -355,3 +355,72 @@ fn rehearsal_runs_no_scheduled_job_until_it_is_confirmed() {
     cluster.run_for(MINUTE * 61);
     assert!(cluster.store.service_tasks(job).any(|task| task.status.state >= TaskState::Running));
 }
+
+fn record_as_saved(cluster: &mut VirtualCluster, name: &str) {
+    let now = cluster.now;
+    edit(cluster, |it| it.saved.extend([(name.to_owned(), now)]));
+    cluster.run_for(MINUTE);
+}
+
+#[test]
+fn backup_of_a_removed_volume_does_not_count_for_its_successor() {
+    let mut cluster = cluster();
+    let db = start(&mut cluster, 2, with_volumes("db", "n2", &["data"]));
+    record_as_saved(&mut cluster, "data");
+    assert!(cluster.store.saved_at(&data("data")).is_some());
+    cluster.remove_service(db).unwrap();
+    cluster.run_for(MINUTE);
+    cluster.disk(NodeId::from_bits(2)).remove("data");
+    cluster.run_for(MINUTE);
+
+    let db = cluster.create_service(with_volumes("db", "n2", &["data"])).unwrap();
+    let warnings = crate::command::volume_warnings(&cluster.store, None, cluster.store.service(db).unwrap());
+    assert!(warnings.iter().any(|it| it.contains("data starts empty")), "{warnings:?}");
+    cluster.run_for(MINUTE);
+    assert_eq!((cluster.running(db), cluster.store.saved_at(&data("data"))), (1, None));
+}
+
+fn global(name: &str, host: &str, volumes: &[&str]) -> ServiceSpec {
+    ServiceSpec { mode: ServiceMode::Global, ..with_volumes(name, host, volumes) }
+}
+
+#[test]
+fn worker_that_may_not_run_the_service_continues_no_backups() {
+    let mut cluster = cluster();
+    start(&mut cluster, 2, global("logger", "n2", &["logs"]));
+    cluster.disk(NodeId::from_bits(3)).get_or_create("logs");
+    record_as_saved(&mut cluster, "logs@n2");
+    assert_eq!(outline(&cluster.store), ["logs@n2 n2", "logs@n3 n3"]);
+    record_as_saved(&mut cluster, "logs@n3");
+    assert_eq!(outline(&cluster.store), ["logs@n2 n2"]);
+}
+
+#[test]
+fn changed_constraint_starts_no_task_before_its_copy_is_restored() {
+    let mut cluster = cluster();
+    let mut spec = global("logger", "n2", &["logs"]);
+    spec.task.placement.constraints.push("node.hostname==n2".parse().unwrap());
+    let logger = start(&mut cluster, 2, spec);
+    let copy = Item::Volume { name: "logs".to_owned(), host: Some("n2".to_owned()) };
+    rehearse(&mut cluster, &[snapshot(Item::State, 1), snapshot(copy, 1)], 1);
+    fetch_items(&mut cluster, "");
+    cluster.update_service(logger, |spec| spec.task.placement.constraints.clear()).unwrap();
+    cluster.run_for(MINUTE);
+    assert_eq!(cluster.running(logger), 0);
+    fetch_items(&mut cluster, "");
+    let starts = &cluster.disk(NodeId::from_bits(1)).starts;
+    assert_eq!(starts.iter().map(|(.., data)| *data).collect::<Vec<_>>(), [73]);
+}
+
+#[test]
+fn removal_in_an_earlier_rehearsal_does_not_give_up_a_volume() {
+    let mut cluster = cluster();
+    let db = start(&mut cluster, 2, with_volumes("db", "n2", &["data"]));
+    let stamp = cluster.store.volume("data").unwrap().stamp;
+    assert_eq!(rehearse(&mut cluster, &[snapshot(Item::State, 1)], 1), ["data"]);
+    let disk = cluster.disk(NodeId::from_bits(1));
+    disk.get_or_create("data").copy.stamp = stamp.map(crate::object::Stamp::next);
+    disk.remove("data");
+    fetch_items(&mut cluster, "");
+    assert_eq!(cluster.running(db), 0);
+}

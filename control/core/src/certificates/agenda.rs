@@ -29,7 +29,10 @@ impl Agenda {
                 self.add(routes.map(|route| &route.host));
             }
             Change::Cluster(_) => self.add_all(store),
-            Change::Backups(delta) if delta.old.as_ref().is_some_and(|it| it.original_nodes.is_some()) => {
+            Change::Backups(delta)
+                if !store.is_rehearsal()
+                    && delta.old.as_ref().is_some_and(|it| it.original_nodes.is_some()) =>
+            {
                 self.add_all(store);
             }
             _ => {}

@@ -257,6 +257,14 @@ pub fn volume_warnings(store: &Store, old: Option<&Service>, service: &Service) 
                  volume label {VOLUME_SCOPE}=cluster"
             ));
         }
+        let is_empty = volume.stamp.is_none()
+            && store.volume_copies(&name).iter().all(|(_, copy)| copy.state == CopyState::Removed);
+        if let Some(saved) = store.saved_copies(&name).next().filter(|_| is_new && is_empty) {
+            warnings.push(format!(
+                "volume {name} starts empty, although an earlier volume with this name has a backup; to continue with \
+                 that data, run `meshctl backup restore --force {saved}`"
+            ));
+        }
         if !mount.read_only
             && !service.spec.mode.is_job()
             && service.spec.update.order == UpdateOrder::StartFirst

@@ -187,9 +187,10 @@ impl VolumeTracker {
                 let last_node = node.description.hostname.clone();
                 locate(draft, Volume { stamp: copy.stamp, last_node, ..volume.clone() }, Some(node.id));
             }
+            // A removal on another machine, such as that of an earlier rehearsal, says nothing about the current copy.
             (None, [])
                 if copies.iter().all(|(_, copy)| copy.state == CopyState::Removed)
-                    && copies.iter().any(|(_, copy)| stamp.is_reached_by(copy)) =>
+                    && home.is_some_and(is_confirmed) =>
             {
                 locate(draft, volume.with_scope(volume.scope, volume.origin), None);
             }
@@ -219,7 +220,8 @@ impl VolumeTracker {
         let stamp =
             volume.stamp.unwrap_or_else(|| Stamp { id: VolumeId::new(draft.entropy()), generation: 0 });
         let (stamp, pending) = (Some(stamp.next()), Some(StampAction::Create));
-        locate(draft, Volume { stamp, pending, error: None, ..volume.clone() }, Some(node));
+        let emptied_at = draft.now();
+        locate(draft, Volume { stamp, pending, error: None, emptied_at, ..volume.clone() }, Some(node));
         scheduler.reserve_for_volumes(draft.store(), [name]);
     }
 }

@@ -13,6 +13,7 @@ use sha2::{Digest, Sha256};
 use super::Meta;
 use crate::id::{VolumeId, VolumeKey};
 use crate::label::VolumeScope;
+use crate::time::Timestamp;
 
 /// Maximum length of a volume name, in bytes.
 pub(crate) const VOLUME_NAME_MAX: usize = 255;
@@ -46,6 +47,9 @@ pub struct Volume {
     /// The host name of the node that last reported the current copy. It is used only in messages.
     #[n(8)]
     pub last_node: String,
+    /// The time at which the leader last ordered an empty copy. Earlier backups have other data.
+    #[n(9)]
+    pub emptied_at: Timestamp,
 }
 
 /// The reason for a volume's scope.
@@ -165,6 +169,7 @@ impl Volume {
             pending: None,
             error: None,
             last_node: String::new(),
+            emptied_at: Timestamp::ZERO,
         }
     }
 

@@ -117,6 +117,10 @@ impl Store {
     /// Returns the obstacle of one of the task's volumes and the name of that volume, or `None` if the volumes let the
     /// task start. Prefers an obstacle that needs a user's attention.
     pub fn task_obstacle<'a>(&'a self, task: &'a Task) -> Option<(&'a str, VolumeObstacle)> {
+        let mut local = task.volumes.iter().filter(|name| !self.has_cluster_scope(name));
+        if let Some(name) = local.find(|name| self.awaits_restore(name, task.node)) {
+            return Some((name, VolumeObstacle::Missing));
+        }
         let obstacle = |name: &'a String| {
             let found =
                 self.volume(name).map_or(Some(VolumeObstacle::Unplaced), |it| self.volume_obstacle(it));

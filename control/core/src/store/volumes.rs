@@ -115,11 +115,15 @@ impl Store {
     /// Returns the copies that may decide the scope of the volume `name`. A worker has no say if none of the volume's
     /// services may run on it.
     pub(crate) fn eligible_copies(&self, name: &str) -> impl Iterator<Item = &VolumeCopy> {
-        let owners = self.volume_owners(name);
-        let is_eligible = move |node: &Node| {
-            node.spec.role == Role::Manager || owners.values().any(|it| it.spec.task.placement.admits(node))
-        };
-        self.volume_copies(name).into_iter().filter(move |(node, _)| is_eligible(node)).map(|(_, copy)| copy)
+        let mut copies = self.volume_copies(name);
+        copies.retain(|(node, _)| self.may_have_volume(node, name));
+        copies.into_iter().map(|(_, copy)| copy)
+    }
+
+    /// Returns whether `node` is a manager, or may run a service that mounts the volume `name`.
+    pub(crate) fn may_have_volume(&self, node: &Node, name: &str) -> bool {
+        node.spec.role == Role::Manager
+            || self.volume_owners(name).values().any(|it| it.spec.task.placement.admits(node))
     }
 
     /// Returns the nodes on which tasks have used or are about to use the volume `name`. If there are none, returns the

@@ -256,6 +256,17 @@ impl Runner<'_> {
                     (Item::Image(reference.to_owned()), found.iter().flat_map(|it| &it.node_ids));
                 let write = self.write_image(&store, &item, nodes.filter_map(|it| it.parse().ok()).collect());
                 self.save(std::slice::from_ref(&item), false, write).await?;
+            } else if found.is_none()
+                && let Some(node) =
+                    image_finder::find_loaded(&clients, users(&store, reference), &normalized).await
+            {
+                // A restore would give the worker's image to all nodes, and nothing verifies a tag.
+                self.record_error(format!(
+                    "cannot save image {reference}: only the worker {} has it; load it on a manager, or push it to a \
+                     registry",
+                    store.hostname(node)
+                ))
+                .await?;
             }
         }
         let progress = backups::configured(&self.api.store().await?)?.clone();
@@ -308,6 +319,12 @@ impl Runner<'_> {
             Err(error) => self.record_error(format!("cannot delete old backups: {error}")).await,
         }
     }
+}
+
+/// Returns the nodes whose tasks run the image `reference`.
+fn users(store: &Store, reference: &str) -> BTreeSet<NodeId> {
+    let tasks = store.tasks().filter(|it| it.may_be_running() && it.spec.container.image == reference);
+    tasks.filter_map(|task| task.node).collect()
 }
 
 /// Returns the data of the next archive in `messages`. Yields an error unless the archive's end marker arrives.

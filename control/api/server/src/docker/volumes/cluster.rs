@@ -183,7 +183,7 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<Json<ClusterVolumes>,
 }
 
 fn last_backup(store: &Store, name: &str, hostname: &str) -> String {
-    store.backups().and_then(|it| it.saved_at(name, hostname)).map(time_text).unwrap_or_default()
+    store.copy_saved_at(name, hostname).map(time_text).unwrap_or_default()
 }
 
 fn show(store: &Store, node: NodeId, mut volume: VolumeInfo) -> ClusterVolume {
