@@ -111,6 +111,8 @@ fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Option<CapturedPac
 const LOAD_HALF: u16 = 0x28;
 const LOAD_BYTE: u16 = 0x30;
 const LOAD_HEADER_LENGTH: u16 = 0xb1;
+const SET_HEADER_LENGTH: u16 = 0x01;
+const JUMP: u16 = 0x05;
 const LOAD_HALF_AFTER_HEADER: u16 = 0x48;
 const JUMP_IF_EQUAL: u16 = 0x15;
 const JUMP_IF_ANY_BIT: u16 = 0x45;
@@ -119,17 +121,23 @@ const RETURN: u16 = 0x06;
 /// `SKF_AD_OFF + SKF_AD_PROTOCOL`, the ancillary offset that loads the Ethernet type.
 const ETHER_TYPE: u32 = 0xffff_f000;
 
-/// Returns a filter equivalent to tcpdump's `ip and port N`. Non-first fragments carry no ports and do not match.
-fn port_filter(port: u32) -> [SockFilter; 14] {
+/// Returns a filter equivalent to tcpdump's `port N`. Non-first fragments carry no ports and do not match, and neither
+/// do IPv6 packets with an extension header.
+fn port_filter(port: u32) -> [SockFilter; 18] {
+    let [tcp, udp] = [mesh_abi::conntrack::TCP, mesh_abi::conntrack::UDP].map(u32::from);
     let instructions = [
         (LOAD_HALF, 0, 0, ETHER_TYPE),
+        (JUMP_IF_EQUAL, 0, 3, 0x86dd),
+        (SET_HEADER_LENGTH, 0, 0, 40),
+        (LOAD_BYTE, 0, 0, 6),
+        (JUMP, 0, 0, 5),
         (JUMP_IF_EQUAL, 0, 11, 0x0800),
-        (LOAD_BYTE, 0, 0, 9),
-        (JUMP_IF_EQUAL, 1, 0, mesh_abi::conntrack::TCP.into()),
-        (JUMP_IF_EQUAL, 0, 8, mesh_abi::conntrack::UDP.into()),
         (LOAD_HALF, 0, 0, 6),
-        (JUMP_IF_ANY_BIT, 6, 0, 0x1fff),
+        (JUMP_IF_ANY_BIT, 9, 0, 0x1fff),
         (LOAD_HEADER_LENGTH, 0, 0, 0),
+        (LOAD_BYTE, 0, 0, 9),
+        (JUMP_IF_EQUAL, 1, 0, tcp),
+        (JUMP_IF_EQUAL, 0, 5, udp),
         (LOAD_HALF_AFTER_HEADER, 0, 0, 0),
         (JUMP_IF_EQUAL, 2, 0, port),
         (LOAD_HALF_AFTER_HEADER, 0, 0, 2),

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::error::Error;
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -332,9 +333,7 @@ impl Dataplane {
             (path.protocol, *state) == (FlowProtocol::Tcp, FlowState::Established)
                 && path.endpoint != PROXY_ENDPOINT
                 && path.caller_task.is_some()
-                && path
-                    .network
-                    .is_some_and(|vni| ports.contains_key(&(vni, *path.frontend.ip(), path.frontend.port())))
+                && matches!((path.network, path.frontend), (Some(vni), SocketAddr::V4(vip)) if ports.contains_key(&(vni, *vip.ip(), vip.port())))
         })
     }
 
@@ -463,6 +462,9 @@ async fn watch_host_settings(changes: SettingChanges, reconciler: Weak<Mutex<Rec
         }
         if let Err(error) = reconciler.lock().await.follow_local_routes().await {
             tracing::warn!(%error, "cannot update the dataplane after a local route changed");
+        }
+        if let Err(error) = reconciler.lock().await.follow_ipv6_forwarding().await {
+            tracing::warn!(%error, "cannot update the dataplane after IPv6 forwarding was turned off");
         }
         drop(reconciler);
         tokio::time::sleep(PAUSE).await;

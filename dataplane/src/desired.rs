@@ -11,7 +11,7 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -19,6 +19,8 @@ use std::path::PathBuf;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use ipnet::IpNet;
+pub use mesh_abi::ipv6::MTU_MIN as IPV6_MTU_MIN;
+use mesh_abi::ipv6::{Address, Settings, is_handle};
 use mesh_abi::net::GATEWAY_ENDPOINTS;
 pub use mesh_abi::proxy::{PROXY_ENDPOINT, PROXY_PORT as REQUEST_PROXY_PORT};
 use mesh_policy::Policy;
@@ -60,9 +62,10 @@ pub struct DesiredState {
     /// does not count as a node's until it has echoed a probe.
     #[serde(default)]
     pub unproven_peers: BTreeSet<IpAddr>,
-    /// The interface and NAT addresses of all nodes, including this node. They matter only for `guarded`.
+    /// The interface and NAT addresses of all nodes, including this node. They matter for `guarded`, and an allowed
+    /// DNS name does not permit the IPv6 addresses among them.
     #[serde(default)]
-    pub peer_addresses: BTreeSet<Ipv4Addr>,
+    pub peer_addresses: BTreeSet<IpAddr>,
     /// Peers that receive liveness probes from this node. These are the peers that run tasks to which this node may
     /// send traffic.
     #[serde(default)]
@@ -115,6 +118,17 @@ impl DesiredState {
             (Location::Local(local), IpAddr::V4(address)) => Some((endpoint.vni, address, local)),
             _ => None,
         })
+    }
+
+    /// Returns the IPv6 address of the endpoint `id`, if it is on this node and gets one.
+    pub fn ipv6_address(&self, id: EndpointId) -> Option<Ipv6Addr> {
+        let (seed, endpoint) = (self.node.ipv6?, self.endpoints.get(&id)?);
+        let (Location::Local(local), IpAddr::V4(address)) = (&endpoint.location, endpoint.address) else {
+            return None;
+        };
+        let network = self.networks.get(&endpoint.vni)?;
+        let is_possible = !network.internal && network.mtu >= IPV6_MTU_MIN;
+        (local.accepts_ipv6 && local.default_route && is_possible).then(|| ipv6_address(seed, address))
     }
 
     /// Sorts `vips`, `published` and `kept_addresses` by service name, which makes comparing two states fast.
@@ -178,9 +192,24 @@ pub struct LocalNode {
     pub assigned_number: Option<IpAddr>,
     #[serde(default)]
     pub encryption: Encryption,
+    /// The cluster's secret from which the [IPv6 settings](Self::ipv6_settings) are derived, or `None` if IPv6 is off.
+    #[serde(default)]
+    pub ipv6: Option<[u8; 24]>,
 }
 
 impl LocalNode {
+    /// Returns the tasks' IPv6 prefix and the key of the handles. Both are zero if IPv6 is off.
+    pub fn ipv6_settings(&self) -> Settings {
+        self.ipv6.map(Settings::new).unwrap_or_default()
+    }
+
+    /// Returns the form in which the maps hold `address`, or `None` if it has none.
+    pub(crate) fn short_form(&self, address: IpAddr) -> Option<Ipv4Addr> {
+        let short = self.ipv6_settings().short_form(address);
+        (address.is_ipv4() != is_handle(short.into()) && (address.is_ipv4() || self.ipv6.is_some()))
+            .then_some(short)
+    }
+
     /// Returns the value by which other nodes and the eBPF programs identify this node.
     pub fn number(&self) -> IpAddr {
         self.assigned_number.unwrap_or(self.data_path_addr)
@@ -291,6 +320,13 @@ pub struct LocalEndpoint {
     /// Network policy of the task's service, if it has one.
     #[serde(default)]
     pub policy: Option<Policy>,
+    /// Whether the task accepts an IPv6 address. It gets one on the interface with the default route, if IPv6 is on and
+    /// the network's MTU is at least 1280.
+    #[serde(default)]
+    pub accepts_ipv6: bool,
+    /// Whether the task receives the packets of IPv6 clients as IPv4.
+    #[serde(default)]
+    pub is_translated: bool,
 }
 
 /// Source ports of the request proxy's connections, which are below a task's default ephemeral ports. A connection that
@@ -303,9 +339,18 @@ pub const DNS_SERVER: Ipv4Addr = Ipv4Addr::new(169, 254, 53, 53);
 /// Source address of a task's connections to its own node, including the node's published ports.
 pub const TASK_CLIENT: Ipv4Addr = Ipv4Addr::from_bits(mesh_abi::addressing::TASK_CLIENT.get());
 
+/// Returns the IPv6 address of the task, or of [`TASK_CLIENT`], that has the IPv4 `address`. `seed` is [`LocalNode::ipv6`].
+pub fn ipv6_address(seed: [u8; 24], address: Ipv4Addr) -> Ipv6Addr {
+    Settings::new(seed).task_address(address.into()).into()
+}
+
 /// Returns whether [`LocalNode::block_metadata`] blocks this destination.
-pub fn is_cloud_metadata(address: Ipv4Addr, port: u16) -> bool {
-    mesh_abi::addressing::is_cloud_metadata(address.into(), port)
+pub fn is_cloud_metadata(address: IpAddr, port: u16) -> bool {
+    let judged = match address {
+        IpAddr::V4(address) => Some(address.into()),
+        IpAddr::V6(address) => Address::from(address).restricted_as(),
+    };
+    judged.is_some_and(|address| mesh_abi::addressing::is_cloud_metadata(address, port))
 }
 
 /// Transport protocol.
@@ -438,7 +483,7 @@ pub struct GuardedPort {
     pub published: NonZeroU16,
     pub protocol: Protocol,
     /// The addresses of the nodes that publish the port in host mode, or `None` if every node publishes it.
-    pub addresses: Option<BTreeSet<Ipv4Addr>>,
+    pub addresses: Option<BTreeSet<IpAddr>>,
     /// The same part of the service's policy as in [`PublishedPort::policy`].
     pub policy: Policy,
 }

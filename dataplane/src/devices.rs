@@ -1,10 +1,12 @@
 //! Reads the node's network interfaces over netlink, and applies the device operations computed by [`crate::plan`].
 //! This module creates the tasks' veth pairs, the VXLAN and TAP devices, and the DNS namespace.
 
+mod ipv6;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use ipnet::{IpNet, Ipv4Net};
@@ -12,8 +14,11 @@ use mesh_abi::addressing::{DOCKER_DNS_SERVER, HOST_DEVICE_MAC, TASK_CLIENT};
 use mesh_abi::net::GATEWAY_ENDPOINTS;
 use mesh_abi::proxy::{FRONTEND_ALIASES, OUTBOUND_ALIASES, PROXY_ENDPOINT};
 
+pub(crate) use self::ipv6::lacks_ipv6;
 use crate::bpf::sys;
-use crate::desired::{DNS_SERVER, DesiredState, EndpointId, Location, REQUEST_PROXY_SOURCE_PORTS};
+use crate::desired::{
+    DNS_SERVER, DesiredState, EndpointId, LocalNode, Location, REQUEST_PROXY_SOURCE_PORTS, ipv6_address,
+};
 use crate::interface_names;
 use crate::netlink::{Link, LinkKind, Mac, Netlink, NetlinkError, Route, Veth, VethEnd, Vxlan};
 use crate::netns::Netns;
@@ -94,7 +99,10 @@ impl Devices {
                     found.dns = self.dns_is_configured(&link).await;
                 }
                 (LinkKind::Veth, None) if link.name == interface_names::HOST => {
-                    found.host = link.carrier && link.mac == Some(Mac(HOST_DEVICE_MAC));
+                    let needs_ipv6 = state.is_some_and(|state| state.node.ipv6.is_some());
+                    found.host = link.carrier
+                        && link.mac == Some(Mac(HOST_DEVICE_MAC))
+                        && (!needs_ipv6 || self.host_supports_ipv6());
                 }
                 _ if link.name == interface_names::ENCRYPTION => found.encryption = link.up,
                 _ => {}
@@ -109,31 +117,46 @@ impl Devices {
     }
 
     /// Creates the veth pair between the node and its tasks, replacing any existing one, and brings it up.
-    pub async fn add_host(&self) -> Result<(), DeviceError> {
+    pub async fn add_host(&self, has_ipv6: bool) -> Result<(), DeviceError> {
         let (host, peer) = (interface_names::HOST, interface_names::HOST_PEER);
         self.netlink.delete_link(host).await?;
         let here = VethEnd { name: host, mac: Some(Mac(HOST_DEVICE_MAC)), netns: None };
         // Give the peer a different MAC address, so that the kernel discards any packet that the eBPF program passes
         // on.
         let there = VethEnd { name: peer, mac: None, netns: None };
-        self.netlink.add_veth(&Veth { here, there, mtu: HOST_MTU }).await?;
+        let veth = Veth { here, there, mtu: HOST_MTU };
+        if has_ipv6 {
+            ipv6::add_forwarding_veth(&self.netlink, &veth).await?
+        } else {
+            self.netlink.add_veth(&veth).await?
+        }
         for name in [host, peer] {
-            disable_ipv6(self.netlink.netns(), name)?;
+            ipv6::disable(self.netlink.netns(), name)?;
             self.netlink.disable_arp(name).await?;
             self.netlink.set_up(name, true).await?;
         }
         Ok(())
     }
 
-    /// Adds the route through which host processes reply to connections from tasks. These connections come from
-    /// 169.254.53.55 (`TASK_CLIENT`). The kernel removes the route together with the veth pair of [`Self::add_host`].
-    pub async fn route_to_tasks(&self, node: IpAddr) -> Result<(), NetlinkError> {
-        match node {
-            IpAddr::V4(node) => {
-                self.netlink.set_priority_route(TASK_CLIENT.into(), interface_names::HOST, node).await
-            }
-            IpAddr::V6(_) => Ok(()),
+    /// Returns whether the eBPF programs can look up IPv6 routes from the veth pair of [`Self::add_host`], or the kernel
+    /// has no IPv6.
+    pub fn host_supports_ipv6(&self) -> bool {
+        ipv6::read(self.netlink.netns(), interface_names::HOST, "forwarding") != Some(false)
+    }
+
+    /// Adds the routes through which host processes reply to connections from tasks. These connections come from
+    /// 169.254.53.55 (`TASK_CLIENT`) or its IPv6 form. The kernel removes the routes together with the veth pair of
+    /// [`Self::add_host`].
+    pub async fn route_to_tasks(&self, node: &LocalNode) -> Result<(), DeviceError> {
+        if let IpAddr::V4(source) = node.data_path_addr {
+            self.netlink.set_priority_route(TASK_CLIENT.into(), interface_names::HOST, source).await?;
         }
+        if let Some(address) = node.ipv6.map(|seed| ipv6_address(seed, TASK_CLIENT.into()))
+            && ipv6::enable(self.netlink.netns(), interface_names::HOST)?
+        {
+            self.netlink.set_ipv6_priority_route(address, interface_names::HOST).await?;
+        }
+        Ok(())
     }
 
     /// Creates the VXLAN device, replacing any existing one, and brings it up.
@@ -141,7 +164,7 @@ impl Devices {
         self.netlink.delete_link(interface_names::OVERLAY).await?;
         let device = Vxlan { name: interface_names::OVERLAY, port: overlay.port, mtu: overlay.mtu.into() };
         self.netlink.add_vxlan(&device).await?;
-        disable_ipv6(self.netlink.netns(), interface_names::OVERLAY)?;
+        ipv6::disable(self.netlink.netns(), interface_names::OVERLAY)?;
         self.netlink.set_up(interface_names::OVERLAY, true).await.map_err(|source| match source.errno() {
             Some(nix::errno::Errno::EADDRINUSE) => DeviceError::PortInUse { port: overlay.port, source },
             _ => DeviceError::Netlink(source),
@@ -155,7 +178,7 @@ impl Devices {
             .netns()
             .run(|| sys::open_tap(interface_names::ENCRYPTION, true))?
             .map_err(DeviceError::Tap)?;
-        disable_ipv6(self.netlink.netns(), interface_names::ENCRYPTION)?;
+        ipv6::disable(self.netlink.netns(), interface_names::ENCRYPTION)?;
         self.netlink.set_mtu(interface_names::ENCRYPTION, TAP_MTU).await?;
         Ok(self.netlink.set_up(interface_names::ENCRYPTION, true).await?)
     }
@@ -170,7 +193,7 @@ impl Devices {
         let here = end(interface_names::DNS, DNS_ROUTER, None);
         let there = end(interface_names::DNS_INSIDE, DNS_SERVER, Some(&netns));
         self.netlink.add_veth(&Veth { here, there, mtu: DNS_MTU }).await?;
-        disable_ipv6(self.netlink.netns(), interface_names::DNS)?;
+        ipv6::disable(self.netlink.netns(), interface_names::DNS)?;
         inside.set_up("lo", true).await?;
         inside.add_address(interface_names::DNS_INSIDE, host_route(DNS_SERVER)).await?;
         inside.set_up(interface_names::DNS_INSIDE, true).await?;
@@ -210,7 +233,7 @@ impl Devices {
                 mtu: device.mtu.into(),
             })
             .await?;
-        disable_ipv6(self.netlink.netns(), &host)?;
+        ipv6::disable(self.netlink.netns(), &host)?;
         configure_interface(&Netlink::open(&netns)?, device).await
     }
 
@@ -328,6 +351,7 @@ async fn observe_task_end(state: Option<&DesiredState>, id: EndpointId, host: &L
         inside: String::new(),
         mac: None,
         address: None,
+        ipv6_address: None,
         mtu: 0,
         gateway: None,
         dns_route: false,
@@ -335,7 +359,8 @@ async fn observe_task_end(state: Option<&DesiredState>, id: EndpointId, host: &L
     };
     let endpoint = state.and_then(|state| state.endpoints.get(&id));
     let Some(Location::Local(local)) = endpoint.map(|endpoint| &endpoint.location) else { return not_found };
-    match read_task_end(&local.netns, &local.ifname, host).await {
+    let ipv6_address = state.and_then(|state| state.ipv6_address(id));
+    match read_task_end(&local.netns, &local.ifname, host, ipv6_address).await {
         Ok(Some(link)) => link,
         Ok(None) => not_found,
         Err(error) => {
@@ -349,6 +374,7 @@ async fn read_task_end(
     path: &Path,
     device: &str,
     host: &Link,
+    wanted_ipv6: Option<Ipv6Addr>,
 ) -> Result<Option<EndpointDevice>, DeviceError> {
     let inside = Netlink::open(&Netns::open(path)?)?;
     let Some(link) = inside.find_link(device).await? else { return Ok(None) };
@@ -370,6 +396,11 @@ async fn read_task_end(
         inside: device.to_owned(),
         mac: link.mac,
         address: if let [one] = addresses[..] { Some(one) } else { None },
+        ipv6_address: if default.is_some() {
+            ipv6::observe(&inside, &link, wanted_ipv6).await?
+        } else {
+            None
+        },
         mtu: if link.mtu == host.mtu { u16::try_from(link.mtu).unwrap_or(u16::MAX) } else { 0 },
         gateway: default.and_then(|route| route.gateway),
         dns_route: dns_routes(device).iter().all(|route| routes.contains(route)),
@@ -407,6 +438,9 @@ async fn configure_interface(inside: &Netlink, device: &EndpointDevice) -> Resul
     for route in routes(device) {
         inside.set_route(&route).await?;
     }
+    if device.gateway.is_some() {
+        ipv6::configure(inside, device).await?;
+    }
     Ok(())
 }
 
@@ -430,7 +464,7 @@ async fn keep_previous_route(inside: &Netlink, successor: &str) -> Result<(), De
         inside.set_priority_route(resolver, &route.link, source).await?;
     }
     if let Some(source) = address(previous).await? {
-        inside.set_source_route(source, previous).await?;
+        inside.set_source_route(source.into(), previous).await?;
     }
     Ok(())
 }
@@ -488,8 +522,4 @@ pub fn set_host_sysctls(netns: &Netns) -> Result<(), SysctlError> {
             (&format!("net/ipv4/conf/{}/forwarding", interface_names::HOST), "1"),
         ],
     )
-}
-
-fn disable_ipv6(netns: &Netns, device: &str) -> Result<(), SysctlError> {
-    sysctl::write_existing(netns, &[(&format!("net/ipv6/conf/{device}/disable_ipv6"), "1")])
 }

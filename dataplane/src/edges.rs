@@ -2,7 +2,7 @@
 //! This module resolves both ends of each edge to names, and deletes idle edges.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -14,8 +14,9 @@ use mesh_abi::edge::{
     Counter, EDGES_LEN, EdgeCounters, EdgeKey, EdgeUsage, OUTSIDE, Quota, Target, TaskCounter, TaskCounters,
     client_group, outside_caller,
 };
-use mesh_abi::map;
+use mesh_abi::ipv6::{Address, is_handle};
 use mesh_abi::net::GATEWAY_ENDPOINTS;
+use mesh_abi::{Be32, map};
 use mesh_traffic::{Counts, Edge, Party, Sample, WAITING_AFTER};
 use tokio::sync::watch;
 
@@ -129,7 +130,7 @@ impl EdgeReader {
         self.previous.len() >= EDGES_LEN as usize
     }
 
-    /// Returns the traffic since the previous call. A destination outside the cluster is named by its IPv4 address.
+    /// Returns the traffic since the previous call. A destination outside the cluster is named by its address.
     /// Fails if the maps cannot be accessed.
     pub fn read(&mut self, now: Instant) -> Result<Vec<Sample>, BpfMapError> {
         let Applied { state: Some(_), services } = self.applied.borrow().clone() else {
@@ -139,12 +140,12 @@ impl EdgeReader {
         self.edges.walk(|key, counters| {
             let (previous, at) = self.previous.entry(key).or_insert_with(|| (Box::default(), now));
             if **previous != counters {
-                changed.push((key, Counts::between(previous, &counters)));
+                changed.push((key, counters.address, Counts::between(previous, &counters)));
                 (**previous, *at) = (counters, now);
             }
             true
         })?;
-        let sample = |(key, counts): (EdgeKey, Counts)| {
+        let sample = |(key, address, counts): (EdgeKey, Address, Counts)| {
             let number = u32::try_from(key.target).unwrap_or(0);
             let (target, version) = match key.kind {
                 kind if kind == Target::Workload as u32 => self.workloads.get(key.target)?,
@@ -152,7 +153,7 @@ impl EdgeReader {
                     (Party::Service(services.name(number)?.to_owned()), 0)
                 }
                 kind if kind == Target::Address as u32 => {
-                    (Party::External(Ipv4Addr::from(number).to_string()), 0)
+                    (Party::External(external(Be32::new(number), address).to_string()), 0)
                 }
                 _ => (Party::Other, 0),
             };
@@ -208,7 +209,7 @@ impl EdgeReader {
                 let caller = (!is(Kind::Published)).then_some(flow.opener);
                 let client =
                     if is(Kind::Published) { client_group(outside_caller(key.tuple.src.get())) } else { 0 };
-                let address = is(Kind::Egress).then_some(key.tuple.dst.get());
+                let address = is(Kind::Egress).then(|| external(key.tuple.dst, flow.ends.outside));
                 let proxied = is(Kind::ToProxy).then_some(flow.service);
                 let port = if is(Kind::ToProxy) { key.tuple.dport } else { flow.rewrite.dport };
                 let counts = groups
@@ -227,7 +228,7 @@ impl EdgeReader {
             let caller = caller.map_or(Some(Party::Outside), |id| Some(party(endpoints.get(&id)?).0));
             let Some((caller, backend)) = caller.zip(endpoints.get(&backend)) else { continue };
             let (target, version) = if let Some(address) = address {
-                (Party::External(Ipv4Addr::from(address).to_string()), 0)
+                (Party::External(address.to_string()), 0)
             } else if let Some(service) = proxied {
                 let Some(name) = services.name(service) else { continue };
                 (Party::Service(name.to_owned()), 0)
@@ -284,6 +285,11 @@ impl EdgeReader {
 /// Returns the service of an endpoint's task, and the task's spec version.
 fn party(endpoint: &Endpoint) -> (Party, u64) {
     endpoint.service.clone().map_or((Party::Container, 0), |name| (Party::Service(name), endpoint.version))
+}
+
+/// Returns the real address of a destination outside the cluster. `full` matters only if `short` is a handle.
+fn external(short: Be32, full: Address) -> IpAddr {
+    if is_handle(short) { Ipv6Addr::from(full).into() } else { Ipv4Addr::from(short).into() }
 }
 
 fn task_edge(endpoint: &Endpoint) -> Edge {

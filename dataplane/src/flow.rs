@@ -10,13 +10,14 @@ mod live;
 mod record;
 mod task_sockets;
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr};
 
 use mesh_abi::conntrack::{ICMP, Kind, State, TCP, Tuple, UDP};
+use mesh_abi::ipv6::{Ends, Settings};
 use mesh_abi::proxy::{PROXY_ENDPOINT, PROXY_VNI};
 use serde::Serialize;
 
-use crate::desired::{Endpoint, EndpointId, Vni};
+use crate::desired::{Endpoint, EndpointId, Location, Vni};
 
 pub(crate) use gc::Collector;
 pub use history::{HistoryGap, HistoryQuery};
@@ -31,7 +32,7 @@ pub enum FlowProtocol {
     Tcp,
     Udp,
     Icmp,
-    /// Another IP protocol, or a frame that is not IPv4.
+    /// Another IP protocol, or a frame that is not IP.
     Other,
 }
 
@@ -105,11 +106,11 @@ pub struct FlowPath {
     /// Network of the client, or `None` for a flow to a published port.
     pub network: Option<Vni>,
     /// Address of the side that opened the flow.
-    pub client: SocketAddrV4,
+    pub client: SocketAddr,
     /// Address that the client sends to, before translation.
-    pub frontend: SocketAddrV4,
+    pub frontend: SocketAddr,
     /// Address at which the backend receives the flow, after translation.
-    pub backend: SocketAddrV4,
+    pub backend: SocketAddr,
     /// Endpoint ID of the backend. For an egress flow, this is the ID of the endpoint that opened the flow. It is 0 in
     /// the record of a dropped or audited packet.
     pub endpoint: EndpointId,
@@ -137,7 +138,8 @@ impl FlowPath {
         translated: &Tuple,
     ) -> Option<Self> {
         if self.network == Some(PROXY_VNI) {
-            (self.network, self.client) = (Some(endpoint(opener)?.vni), source(translated));
+            (self.network, self.client) =
+                (Some(endpoint(opener)?.vni), Addresses::default().source(translated));
         } else if self.endpoint == PROXY_ENDPOINT {
             self.backend = self.frontend;
         }
@@ -147,6 +149,9 @@ impl FlowPath {
         if let Some(target) = endpoint(target).filter(|_| self.kind != FlowKind::Egress) {
             self.service = self.service.or_else(|| target.service.clone());
             self.task = Some(target.task.clone());
+            if is_translated(target) {
+                self.backend = Addresses::default().destination(translated);
+            }
         }
         Some(self)
     }
@@ -208,12 +213,26 @@ pub struct SocketStatistics {
     pub retransmissions: u32,
 }
 
-fn source(tuple: &Tuple) -> SocketAddrV4 {
-    SocketAddrV4::new(tuple.src.into(), tuple.sport.get())
+/// The information that turns the [short forms](mesh_abi::ipv6) in a flow's tuples into real addresses. The default
+/// value takes them as IPv4 addresses.
+#[derive(Default)]
+struct Addresses {
+    settings: Settings,
+    ends: Ends,
 }
 
-fn destination(tuple: &Tuple) -> SocketAddrV4 {
-    SocketAddrV4::new(tuple.dst.into(), tuple.dport.get())
+impl Addresses {
+    fn source(&self, tuple: &Tuple) -> SocketAddr {
+        SocketAddr::new(self.settings.widen(tuple.src, &self.ends), tuple.sport.get())
+    }
+
+    fn destination(&self, tuple: &Tuple) -> SocketAddr {
+        self.source(&tuple.reversed())
+    }
+}
+
+fn is_translated(endpoint: &Endpoint) -> bool {
+    matches!(&endpoint.location, Location::Local(local) if local.is_translated)
 }
 
 fn kind(number: u8) -> Option<FlowKind> {

@@ -96,7 +96,7 @@ fn hold((port, protocol): PortKey, versions: Versions) -> io::Result<Socket> {
     if address.is_ipv6() {
         socket.set_only_v6(versions == Versions::V6)?;
     }
-    // IPv6 datagrams reach the socket and are never read, so use the smallest buffer.
+    // With IPv6 off, datagrams reach the socket and are never read, so use the smallest buffer.
     socket.set_recv_buffer_size(0)?;
     socket.set_mark(HELD_PORT_MARK)?;
     socket.bind(&address.into())?;

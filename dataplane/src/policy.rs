@@ -2,7 +2,7 @@
 //! [`mesh_abi::policy`] describes the maps.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
 use std::{io, iter};
 
@@ -10,6 +10,7 @@ use aya::maps::lpm_trie::Key;
 use aya::maps::{LpmTrie, MapData};
 use aya::programs::ProgramFd;
 use mesh_abi::conntrack::{TCP, UDP};
+use mesh_abi::ipv6::{Ends, Settings};
 use mesh_abi::map;
 use mesh_abi::policy::{
     AUDITED, CounterKey, DENIED, HEADER_BITS, KEY_DATA_LEN, MAX_RANGES, PeerKey, PolicyQuery, PortRange,
@@ -63,7 +64,7 @@ pub fn entries(policy: &Policy) -> Entries {
     for RuleList { label, rules, audit } in &policy.lists {
         let scope = scope_of(*label);
         // Without a default verdict for names, every name resolves, but only a listed name allows its addresses.
-        let restricts_names = rules.iter().all(|rule| rule.peer != Peer::Internet);
+        let restricts_names = !rules.iter().any(|rule| rule.peer.is_open_ended());
         for scope in scopes(*label).filter(|scope| restricts_names || *scope != Scope::Domains) {
             entry(&mut entries, key(scope, ([0; 64], 0))).default = if *audit { AUDITED } else { DENIED };
         }
@@ -79,21 +80,17 @@ pub fn entries(policy: &Policy) -> Entries {
             });
             if matches!(rule.peer, Peer::Domain(_) | Peer::Subdomains(_)) {
                 add(key(Scope::Domains, rule.peer.key()), range);
-                let by_id = Peer::Subnet(std::net::IpAddr::V4(id.into()).into());
+                let by_id = Peer::Subnet(IpAddr::V4(id.into()).into());
                 add(key(Scope::DomainRules, by_id.key()), range);
                 continue;
             }
             if rule.peer == Peer::Internet {
                 for subnet in mesh_policy::public_subnets() {
-                    add(key(scope, Peer::Subnet(subnet.into()).key()), range);
+                    add(key(scope, Peer::Subnet(subnet).key()), range);
                 }
                 continue;
             }
             add(key(scope, rule.peer.key()), range);
-            if scope == Scope::Egress && rule.peer.key().1 == 0 {
-                // A task that may reach every address may also resolve every name.
-                add(key(Scope::Domains, rule.peer.key()), range);
-            }
         }
     }
     entries
@@ -305,9 +302,9 @@ pub enum Counterpart {
     /// A task of the service with this key connects to the local task. The service needs no endpoint.
     Service(PeerKey),
     /// A client with the address `source` connects to a published port at the node address `requested`.
-    Client { source: Ipv4Addr, requested: Ipv4Addr },
+    Client { source: IpAddr, requested: IpAddr },
     /// The local task connects to this address outside the cluster.
-    Destination(Ipv4Addr),
+    Destination(IpAddr),
 }
 
 impl Counterpart {
@@ -331,19 +328,24 @@ pub struct Connection {
 impl Connection {
     /// Returns one query for the `policy_verdict` program per policy label that applies to this connection. The queries
     /// are in the order in which the dataplane checks the labels.
-    pub fn queries(&self) -> Vec<(Label, PolicyQuery)> {
+    pub fn queries(&self, ipv6: &Settings) -> Vec<(Label, PolicyQuery)> {
         let protocol = if self.udp { UDP } else { TCP }.into();
         let base =
             PolicyQuery { endpoint: self.endpoint, port: self.port, protocol, ..PolicyQuery::default() };
+        let between = |src: IpAddr, dst: IpAddr| PolicyQuery {
+            src: ipv6.short_form(src).into(),
+            dst: ipv6.short_form(dst).into(),
+            ends: Ends { outside: src.into(), node: dst.into() },
+            ..base
+        };
         let (labels, query): (&[Label], _) = match self.counterpart {
             Counterpart::Caller(caller) => (&[Label::Allow], PolicyQuery { caller, ..base }),
             Counterpart::Service(service) => (&[Label::Allow], PolicyQuery { service, ..base }),
-            Counterpart::Client { source, requested } => (
-                &[Label::Allow, Label::Clients],
-                PolicyQuery { src: source.into(), dst: requested.into(), ..base },
-            ),
+            Counterpart::Client { source, requested } => {
+                (&[Label::Allow, Label::Clients], between(source, requested))
+            }
             Counterpart::Destination(address) => {
-                (&[Label::Egress], PolicyQuery { dst: address.into(), ..base })
+                (&[Label::Egress], between(Ipv4Addr::UNSPECIFIED.into(), address))
             }
         };
         labels.iter().map(|label| (*label, PolicyQuery { scope: scope_of(*label) as u32, ..query })).collect()
@@ -374,7 +376,7 @@ pub(crate) fn verdicts(
             Ok((label, verdict))
         }
     };
-    connection.queries().into_iter().map(run).collect()
+    connection.queries(&state.node.ipv6_settings()).into_iter().map(run).collect()
 }
 
 #[cfg(test)]

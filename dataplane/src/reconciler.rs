@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::StreamExt;
 use futures_util::stream;
+use mesh_abi::ipv6::Settings;
 use tokio::sync::watch;
 
 use self::map_updates::Part;
@@ -72,6 +73,13 @@ pub struct Applied {
     pub state: Option<Arc<DesiredState>>,
     /// The numeric IDs assigned to the names of the services in `state`.
     pub services: Arc<ServiceNumbers>,
+}
+
+impl Applied {
+    /// Returns the IPv6 settings of `state`, which are zero if IPv6 is off.
+    pub fn ipv6_settings(&self) -> Settings {
+        self.state.as_ref().map(|state| state.node.ipv6_settings()).unwrap_or_default()
+    }
 }
 
 /// Reconciles a node's interfaces, eBPF programs and BPF maps with the desired state.
@@ -245,7 +253,7 @@ impl Reconciler {
         let Some(state) = self.applied.borrow().state.clone() else { return Vec::new() };
         let netlink = self.devices.netlink();
         let sysctls = set_host_sysctls(netlink.netns()).map_err(DataplaneError::from);
-        let route = self.devices.route_to_tasks(state.node.data_path_addr).await.map_err(Into::into);
+        let route = self.devices.route_to_tasks(&state.node).await.map_err(Into::into);
         let rule = netlink
             .restrict_port_to_root(Some(state.node.data_path_port), &state.node.uplinks)
             .await
@@ -395,7 +403,10 @@ impl Reconciler {
         match operation {
             DeviceOperation::AddOverlay(overlay) => devices.add_overlay(*overlay).await?,
             DeviceOperation::AddEncryption => devices.add_encryption().await?,
-            DeviceOperation::AddHost => devices.add_host().await?,
+            DeviceOperation::AddHost => {
+                let has_ipv6 = self.applied.borrow().state.as_ref().is_some_and(|it| it.node.ipv6.is_some());
+                devices.add_host(has_ipv6).await?;
+            }
             DeviceOperation::AddDns => devices.add_dns().await?,
             DeviceOperation::AddEndpoint(id, device) => {
                 devices.add_endpoint(*id, device).await.map_err(named(*id))?;

@@ -66,6 +66,8 @@ pub(crate) fn add_proxy(state: &mut DesiredState, netns: PathBuf) {
         default_route: true,
         dns_client: None,
         policy: None,
+        accepts_ipv6: false,
+        is_translated: false,
     };
     let endpoint = Endpoint {
         vni: PROXY_VNI,

@@ -4,7 +4,7 @@
 //! packets. If they run on different CPUs, the rate mostly reflects wake-up latency.
 
 use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use mesh_dataplane::netns::Netns;
@@ -70,12 +70,12 @@ impl Load {
 #[derive(Clone)]
 pub struct NetPath {
     from: Netns,
-    to: SocketAddrV4,
+    to: SocketAddr,
 }
 
 impl NetPath {
-    pub fn new(from: &Netns, address: Ipv4Addr, port: u16) -> Self {
-        Self { from: from.clone(), to: SocketAddrV4::new(address, port) }
+    pub fn new(from: &Netns, address: impl Into<IpAddr>, port: u16) -> Self {
+        Self { from: from.clone(), to: SocketAddr::new(address.into(), port) }
     }
 
     /// Opens [`BURST`] connections from the current namespace, and uses each once.
@@ -205,7 +205,7 @@ fn interleave(
 /// Starts TCP and UDP servers for all workloads in `netns`. The TCP server handles one connection at a time,
 /// except for [`Load::Concurrent`].
 pub fn serve(netns: &Netns) -> Result<(), BenchError> {
-    let listener = netns.run(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, TARGET)))??;
+    let listener = netns.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, TARGET)))??;
     let socket = netns.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, TARGET)))??;
     let (mut bulk, mut datagram) = (vec![0; LARGE], [0; SMALL]);
     std::thread::spawn(move || {

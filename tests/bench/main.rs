@@ -26,9 +26,17 @@ mod traffic;
 
 /// Helper modules shared with the packet tests. They run the eBPF programs on single packets.
 #[path = "../packet"]
-#[allow(dead_code, clippy::unwrap_used, clippy::needless_pass_by_value, reason = "shared with the tests")]
+#[allow(
+    dead_code,
+    unused_imports,
+    unused_macros,
+    clippy::unwrap_used,
+    clippy::needless_pass_by_value,
+    reason = "shared with the tests"
+)]
 mod packet_tests {
     pub mod clock;
+    pub mod family;
     pub mod loaded;
     pub mod outcome;
     pub mod packet;
@@ -44,7 +52,7 @@ mod packet_tests {
 mod network_tests {
     pub mod world;
 }
-use packet_tests::{clock, loaded, outcome, packet, rules, run, wire, world};
+use packet_tests::{clock, family, loaded, outcome, packet, rules, run, wire, world};
 
 use std::error::Error;
 
@@ -60,9 +68,10 @@ type BenchError = Box<dyn Error + Send + Sync>;
 /// of results.
 type Part = (&'static str, &'static str, fn(&mut Vec<Row>) -> Result<(), BenchError>);
 
-const PARTS: [Part; 24] = [
+const PARTS: [Part; 25] = [
     ("dataplane: throughput vs plain routing", "others (× without mesh)", traffic::versus_routing),
     ("dataplane: CPU per connection, with meshd", "others", connections::cpu_with_meshd),
+    ("dataplane: published port over IPv6", "others (× without mesh)", traffic::over_ipv6),
     ("dataplane: idle pooled connections", "others (× without mesh)", traffic::idle_pools),
     ("dataplane: without the decapsulation flag", "others (× without mesh)", traffic::without_decap_flag),
     ("dataplane: foreign traffic", "", traffic::foreign),

@@ -2,7 +2,7 @@
 //! VXLAN overlay. Each runs on its own pair of nodes.
 
 use std::fmt::Write as _;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 
 use super::BenchError;
 use super::load::{Load, NetPath, serve};
-use super::network_tests::world::{PUBLISHED, TARGET, World, shell};
+use super::network_tests::world::{CLIENT, PUBLISHED, TARGET, World, ipv6, shell};
 
 /// The network paths for benchmarking plain kernel routing with two nodes. The servers run on the first node, and in a
 /// network namespace that is attached to that node.
@@ -172,6 +172,38 @@ impl Peer {
             std::thread::sleep(Duration::from_millis(20));
             peer.loaded_in = begun.elapsed();
         }
+        Ok(peer)
+    }
+
+    /// Creates nodes without mesh whose path leads over IPv6 through the first node. With `has_dnat`, it leads to a port
+    /// that ip6tables forwards, as Docker does.
+    pub async fn ipv6(has_dnat: bool) -> Result<Self, BenchError> {
+        let mut peer = Self::bare(|routed| &routed.near).await?;
+        let (world, routed) = &peer.nodes;
+        let (node, server) = (ipv6(world.nodes[0].address), Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, 0, 0, 2));
+        shell(
+            &world.nodes[0].netns,
+            &format!(
+                "ip address add {node}/64 dev eth0 nodad; ip address add 2001:db8:2::1/64 dev r0 nodad
+            echo 1 >/proc/sys/net/ipv6/conf/all/forwarding"
+            ),
+        )?;
+        shell(
+            &routed.behind[0],
+            &format!("ip address add {server}/64 dev eth0 nodad; ip route add default via 2001:db8:2::1"),
+        )?;
+        shell(
+            &world.client,
+            &format!("ip address add {}/64 dev eth0 nodad; ip route add default via {node}", ipv6(CLIENT)),
+        )?;
+        peer.path = NetPath::new(&world.client, server, TARGET);
+        if has_dnat {
+            let rule = format!("-p tcp --dport {PUBLISHED} -j DNAT --to [{server}]:{TARGET}");
+            shell(&world.nodes[0].netns, &format!("ip6tables -t nat -A PREROUTING {rule}"))?;
+            (peer.name, peer.path) = ("ip6tables", NetPath::new(&world.client, node, PUBLISHED));
+        }
+        // Neighbour discovery waits for the link-local addresses.
+        std::thread::sleep(Duration::from_secs(2));
         Ok(peer)
     }
 

@@ -3,7 +3,7 @@
 
 use super::BenchError;
 use super::load::{Load, NetPath, Throughput, idle_pool_rates, rates, serve};
-use super::network_tests::world::{PUBLISHED, TARGET, VIP, World};
+use super::network_tests::world::{PUBLISHED, TARGET, VIP, World, ipv6};
 use super::peers::{Peer, Routed};
 use super::table::{Row, Target};
 use super::world::stay_on_one_cpu;
@@ -118,6 +118,28 @@ pub fn versus_routing(rows: &mut Vec<Row>) -> Result<(), BenchError> {
                     Target::AtMost(1.0),
                 ));
             }
+        }
+        Ok(())
+    })
+}
+
+/// Measures a published port over IPv6 relative to plain routing.
+pub fn over_ipv6(rows: &mut Vec<Row>) -> Result<(), BenchError> {
+    on_one_cpu(async {
+        let mut world = World::with_service(2, 1).await;
+        world.enable_ipv6(2).await;
+        serve(&world.task(1).netns)?;
+        let (bare, dnat) = (Peer::ipv6(false).await?, Peer::ipv6(true).await?);
+        let comparison = Comparison {
+            routed: bare.path.clone(),
+            ours: vec![(
+                "local backend",
+                NetPath::new(&world.client, ipv6(world.nodes[0].address), PUBLISHED),
+            )],
+            others: vec![(dnat.name, dnat.path.clone())],
+        };
+        for load in TCP {
+            rows.extend(comparison.rows(load, &rates(&comparison.paths(), load)?));
         }
         Ok(())
     })

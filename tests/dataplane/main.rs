@@ -12,6 +12,7 @@ mod flow_counters;
 mod fragments;
 mod gateway;
 mod host_settings;
+mod ipv6;
 mod lifetimes;
 mod links;
 mod masquerade;

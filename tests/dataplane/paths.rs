@@ -84,7 +84,7 @@ async fn vip_balances_flows_across_all_backends() {
 
     let record = records.recv().await.unwrap();
     assert_eq!((record.event, record.path.kind), (FlowEvent::New, FlowKind::Vip));
-    assert_eq!(record.path.frontend, SocketAddrV4::new(VIP, TARGET));
+    assert_eq!(record.path.frontend, SocketAddrV4::new(VIP, TARGET).into());
     assert_eq!((record.path.network, record.path.service.as_deref()), (Some(VNI), Some("web")));
     let live = world.nodes[0].dataplane().flows_where(100, |_| true).unwrap();
     let through_vip = live.iter().filter(|flow| flow.path.kind == FlowKind::Vip).count();

@@ -84,7 +84,7 @@ async fn proxied_connections_appear_as_callers_own_until_revoked() {
     let flows = world.nodes[0].dataplane().flows_where(9, |_| true).unwrap();
     let mut ends: Vec<_> = flows
         .iter()
-        .map(|it| [it.path.client, it.path.frontend, it.path.backend].map(|end| *end.ip()))
+        .map(|it| [it.path.client, it.path.frontend, it.path.backend].map(|end| end.ip()))
         .collect();
     ends.sort_unstable();
     assert_eq!(ends, [[caller, VIP, VIP], [caller, backend, backend]]);

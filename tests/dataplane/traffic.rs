@@ -1,7 +1,7 @@
 //! Test servers and clients that run in network namespaces and use blocking sockets.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -16,10 +16,16 @@ pub const NO_REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Starts a TCP echo server. On each connection, it first sends a line with `name` and the client's address.
 pub fn tcp_server(netns: &Netns, port: u16, name: &str) {
+    tcp_server_at(netns, Ipv4Addr::UNSPECIFIED, port, name);
+}
+
+/// Starts a [`tcp_server`] that listens on `address`.
+pub fn tcp_server_at(netns: &Netns, address: impl Into<IpAddr>, port: u16, name: &str) {
+    let address = address.into();
     let name = name.to_owned();
     let (ready, is_ready) = mpsc::channel();
     let serve = move || {
-        let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).unwrap();
+        let listener = TcpListener::bind((address, port)).unwrap();
         ready.send(()).unwrap();
         while let Ok((mut stream, peer)) = listener.accept() {
             let name = name.clone();
@@ -38,8 +44,8 @@ pub fn tcp_server(netns: &Netns, port: u16, name: &str) {
 }
 
 /// Starts a UDP server that replies to each datagram with `name`, the client's address and the payload.
-pub fn udp_server(netns: &Netns, address: Ipv4Addr, port: u16, name: &str) {
-    let name = name.to_owned();
+pub fn udp_server(netns: &Netns, address: impl Into<IpAddr>, port: u16, name: &str) {
+    let (address, name) = (address.into(), name.to_owned());
     let (ready, is_ready) = mpsc::channel();
     let serve = move || {
         let socket = UdpSocket::bind((address, port)).unwrap();
@@ -94,8 +100,14 @@ impl EchoConnection {
 }
 
 /// Connects from `netns` to a `tcp_server` and reads its greeting.
-pub fn tcp(netns: &Netns, to: (Ipv4Addr, u16)) -> std::io::Result<EchoConnection> {
-    tcp_from(netns, 0, to)
+pub fn tcp(netns: &Netns, to: impl Into<SocketAddr>) -> std::io::Result<EchoConnection> {
+    let to = to.into();
+    tcp_bound(netns, any_like(to), to)
+}
+
+/// Returns the unspecified address in the IP version of `other`, with port 0.
+fn any_like(other: SocketAddr) -> SocketAddr {
+    if other.is_ipv6() { (Ipv6Addr::UNSPECIFIED, 0).into() } else { (Ipv4Addr::UNSPECIFIED, 0).into() }
 }
 
 /// Connects from source `port` in `netns` to a `tcp_server` and reads its greeting.
@@ -104,12 +116,17 @@ pub fn tcp_from(netns: &Netns, port: u16, to: (Ipv4Addr, u16)) -> std::io::Resul
 }
 
 /// Connects from the address `from` in `netns` to a `tcp_server` and reads its greeting.
-pub fn tcp_bound(netns: &Netns, from: SocketAddrV4, to: (Ipv4Addr, u16)) -> std::io::Result<EchoConnection> {
+pub fn tcp_bound(
+    netns: &Netns,
+    from: impl Into<SocketAddr>,
+    to: impl Into<SocketAddr>,
+) -> std::io::Result<EchoConnection> {
+    let (from, to) = (from.into(), to.into());
     let connect = || -> std::io::Result<EchoConnection> {
-        let socket = Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP))?;
+        let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::TCP))?;
         socket.set_reuse_address(true)?;
         socket.bind(&SockAddr::from(from))?;
-        socket.connect_timeout(&SockAddr::from(SocketAddrV4::new(to.0, to.1)), TIMEOUT)?;
+        socket.connect_timeout(&to.into(), TIMEOUT)?;
         let stream = TcpStream::from(socket);
         stream.set_read_timeout(Some(TIMEOUT))?;
         let local = stream.local_addr()?;
@@ -124,10 +141,11 @@ pub fn tcp_bound(netns: &Netns, from: SocketAddrV4, to: (Ipv4Addr, u16)) -> std:
 }
 
 /// Returns a UDP socket in `netns` that is connected to `to`.
-pub fn udp(netns: &Netns, to: (Ipv4Addr, u16)) -> UdpSocket {
+pub fn udp(netns: &Netns, to: impl Into<SocketAddr>) -> UdpSocket {
+    let to = to.into();
     netns
         .run(|| {
-            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
+            let socket = UdpSocket::bind(any_like(to)).unwrap();
             socket.set_read_timeout(Some(TIMEOUT)).unwrap();
             socket.connect(to).unwrap();
             socket

@@ -4,7 +4,7 @@
 //! bridge. Dropping the fixture removes everything, even after a panic.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -180,6 +180,10 @@ pub struct Task {
 pub struct World {
     /// All endpoints require encryption if this is `Selective`.
     pub encryption: Encryption,
+    /// The cluster's IPv6 seed, which [`Self::enable_ipv6`] sets.
+    pub ipv6: Option<[u8; 24]>,
+    /// Whether the tasks receive the packets of IPv6 clients as IPv4.
+    pub is_translated: bool,
     pub nodes: Vec<Node>,
     pub tasks: Vec<Task>,
     pub client: Netns,
@@ -205,6 +209,8 @@ impl World {
         plug(&fabric, &client, "client", CLIENT).await;
         let mut world = Self {
             encryption: Encryption::Unused,
+            ipv6: None,
+            is_translated: false,
             nodes: Vec::new(),
             tasks: Vec::new(),
             client,
@@ -309,6 +315,7 @@ impl World {
                 uplinks: vec!["eth0".to_owned()],
                 ingress_reply: self.reply,
                 block_metadata: false,
+                ipv6: self.ipv6,
             },
             peers: others.filter(|address| *address != here).collect(),
             unproven_peers: BTreeSet::new(),
@@ -368,6 +375,8 @@ impl World {
                 default_route: task.ifname == "eth0",
                 dns_client: (task.ifname == "eth0").then(|| dns_client(task.id)),
                 policy: self.policies.get(&task.id).cloned(),
+                accepts_ipv6: true,
+                is_translated: self.is_translated,
             })
         } else {
             Location::Remote(self.nodes[task.node].address.into())
@@ -402,6 +411,17 @@ impl World {
         for (index, node) in self.nodes.iter().enumerate() {
             node.dataplane().apply(self.state(index)).await.unwrap();
         }
+    }
+
+    /// Turns IPv6 on, and gives the client and the first `nodes` nodes their [`ipv6`] addresses.
+    pub async fn enable_ipv6(&mut self, nodes: usize) {
+        let machines = self.nodes[..nodes].iter().map(|node| (&node.netns, node.address));
+        for (netns, address) in machines.chain([(&self.client, CLIENT)]) {
+            let address = IpNet::new_assert(ipv6(address).into(), 64);
+            Netlink::open(netns).unwrap().add_address("eth0", address).await.unwrap();
+        }
+        self.ipv6 = Some(*b"the seed of the test run");
+        self.apply().await;
     }
 
     /// Enables encryption on the default network. For each node, starts a thread that forwards frames through the
@@ -440,6 +460,11 @@ impl World {
     pub fn mounts(&self, below: &Path) -> usize {
         self.folder.mounts().iter().filter(|point| point.starts_with(below)).count()
     }
+}
+
+/// Returns the IPv6 address of the machine with this IPv4 address.
+pub fn ipv6(address: Ipv4Addr) -> Ipv6Addr {
+    Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, address.octets()[3].into())
 }
 
 /// Returns the source address of a task's DNS queries.

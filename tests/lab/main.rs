@@ -61,6 +61,7 @@ mod host_shutdown;
 mod images;
 mod ingress;
 mod interfaces;
+mod ipv6;
 mod isolation;
 mod keep_alive;
 mod kept_addresses;

@@ -12,6 +12,7 @@ use mesh_abi::net::{Endpoint, Frontend};
 use mesh_abi::{map, program};
 use mesh_policy::Label;
 
+use crate::family::{also_over_ipv6, client};
 use crate::packet::{ACK, Packet, SYN, ping, pong, syn, tcp, udp};
 use crate::rules::policy_of;
 use crate::world::{
@@ -58,7 +59,7 @@ fn client_flood_evicts_no_flow_of_other_clients() {
         let answer = |from| tcp(from, BYSTANDER, SYN | ACK);
         world.task(BOB_IF, &answer(BOB_PORT)).leaves_by(UPLINK, answer(PUBLISHED));
         assert!(world.flows().0 > REQUESTS_CAPACITY as usize / 2, "one client should get most of the map");
-        assert_eq!(limited(&mut world, Table::Requests), [Owner::client(ip(GREEDY))]);
+        assert_eq!(limited(&mut world, Table::Requests), [client(GREEDY)]);
         world.uplink(&syn(&greedy(60_000), PUBLISHED)).bytes_to(BOB_IF);
     }
 }
@@ -100,7 +101,7 @@ fn completed_handshakes_use_no_allowance() {
         let third = tcp(&from, PUBLISHED, ACK).seq(1001, 1001);
         [(UPLINK, syn(&from, PUBLISHED)), (BOB_IF, tcp(BOB_PORT, &from, SYN | ACK)), (UPLINK, third)]
     };
-    let bucket = AllowanceKey { owner: Owner::client(ip(GREEDY)), table: Table::Requests as u32 };
+    let bucket = AllowanceKey { owner: client(GREEDY), table: Table::Requests as u32 };
     let before: Allowance = world.get(map::ALLOWANCES, &bucket).unwrap();
     world.flood((0..REQUESTS_CAPACITY).map(greedy).flat_map(handshake));
     assert_eq!(world.get(map::ALLOWANCES, &bucket), Some(before));
@@ -188,7 +189,7 @@ fn ack_flood_leaves_backend_searches_to_other_clients() {
     world.flood(segments(PUBLISHED).chain(segments("192.0.2.11:8081")));
     let [.., vni, node] = world.uplink(&tcp(BYSTANDER, PUBLISHED, ACK)).redirected();
     assert_eq!((vni, node), (INGRESS_VNI, ip(PEER).get()));
-    assert_eq!(limited(&mut world, Table::Searches), [Owner::client(ip(GREEDY))]);
+    assert_eq!(limited(&mut world, Table::Searches), [client(GREEDY)]);
 }
 
 /// Session affinity needs no allowance, because its key has no port.
@@ -200,3 +201,13 @@ fn client_has_one_affinity_entry_for_each_frontend() {
     world.flood((0..20_000).map(|port| (UPLINK, syn(&greedy(port), PUBLISHED))));
     assert_eq!(world.all::<AffinityKey, Affinity>(map::AFFINITIES).len(), 2);
 }
+
+also_over_ipv6![
+    client_flood_evicts_no_flow_of_other_clients,
+    steady_client_over_allowance_loses_no_recent_flow,
+    completed_handshakes_use_no_allowance,
+    busy_client_keeps_its_active_udp_flows,
+    client_cannot_fill_map_slowly_with_refreshed_flows,
+    ack_flood_leaves_backend_searches_to_other_clients,
+    client_has_one_affinity_entry_for_each_frontend,
+];

@@ -4,8 +4,9 @@ use mesh_abi::budget::{Budget, Owner};
 use mesh_abi::drop::DropReason;
 use mesh_abi::map;
 
+use crate::family::{also_over_ipv6, client};
 use crate::packet::{ACK, SYN, syn, tcp, udp};
-use crate::world::{ANN, ANN_IF, BOB, BOB_IF, World, ip};
+use crate::world::{ANN, ANN_IF, BOB, BOB_IF, World};
 
 const PUBLISHED: &str = "192.0.2.11:8080";
 const BOB_PORT: &str = "10.0.1.11:80";
@@ -16,10 +17,10 @@ const ONE_FLOW: Budget =
 fn client_cannot_exceed_own_or_group_budget() {
     let mut world = World::new();
     world.publish(8080, 80, 6, &[BOB]);
-    world.put(map::FLOW_BUDGETS, Owner::client(ip("192.0.2.200")), ONE_FLOW);
+    world.put(map::FLOW_BUDGETS, client("192.0.2.200"), ONE_FLOW);
     world.put(map::FLOW_BUDGETS, Owner::CLIENTS, Budget { granted: 4, ..ONE_FLOW });
-    for (client, entries) in [("200:4000", 2), ("200:4001", 2), ("201:4000", 4), ("202:4000", 4)] {
-        let from = format!("192.0.2.{client}");
+    for (host, entries) in [("200:4000", 2), ("200:4001", 2), ("201:4000", 4), ("202:4000", 4)] {
+        let from = format!("192.0.2.{host}");
         world.uplink(&syn(&from, PUBLISHED)).redirected();
         world.task(BOB_IF, &tcp(BOB_PORT, &from, SYN | ACK)).redirected();
         world.uplink(&tcp(&from, PUBLISHED, ACK).seq(1001, 1001)).redirected();
@@ -57,3 +58,5 @@ fn udp_flows_leave_reserve_to_tcp() {
     world.task(ANN_IF, &tcp(from, BOB_PORT, ACK).seq(1001, 1001)).bytes_to(BOB_IF);
     assert_eq!(world.flows(), (2, 2));
 }
+
+also_over_ipv6![client_cannot_exceed_own_or_group_budget,];

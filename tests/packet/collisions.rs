@@ -174,8 +174,8 @@ fn connection_works_when_map_of_established_flows_is_full() {
 fn flow_records_are_counted_as_lost_when_ring_buffer_is_full() {
     let mut world = World::new();
     world.vip(&[BOB]);
-    // Compute how many flow records fit in their part of the ring buffer. Each takes 96 bytes including its header.
-    let capacity = mesh_abi::record::FLOW_BACKLOG_MAX / 96;
+    // Compute how many flow records fit in their part of the ring buffer. Each takes 128 bytes including its header.
+    let capacity = mesh_abi::record::FLOW_BACKLOG_MAX / 128;
     for flow in 0..capacity + 10 {
         let from = format!("10.0.1.10:{}", 1_000 + flow);
         world.task(ANN_IF, &udp(&from, VIP_PORT)).reaches_task(BOB_IF, udp(&from, BOB_PORT));

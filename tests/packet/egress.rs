@@ -10,21 +10,21 @@ use mesh_abi::conntrack::{Flow, FlowKey, Kind, Tuple};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::egress::{MAX_PORT_ATTEMPTS, PORTS, is_node_port, node_port, retry_port};
+use mesh_abi::ipv6::Address;
 use mesh_abi::net::{BLOCK_METADATA, EGRESS, Endpoint, NodeAddress};
 use mesh_abi::{Be16, map, program};
 
-use crate::packet::{ACK, FIN, Packet, RST, SYN, error, mac, ping, pong, raw, syn, tcp, udp};
+use crate::family::{address, also_over_ipv6, is_ipv6, select_ipv6, short, transport_offset};
+use crate::packet::{ACK, Body, FIN, Packet, RST, SYN, error, mac, ping, pong, raw, syn, tcp, udp};
 use crate::run::{Context, test_run};
 use crate::world::{
-    ANN, ANN_IF, BLUE, BOB, BOB_IF, CID, CID_IF, GATEWAY, NODE, RED, SENDER, UPLINK, UPLINK_MAC, World, ip,
-    key, request_key, tuple, with_task_mac,
+    ANN, ANN_IF, BLUE, BOB, BOB_IF, CID, CID_IF, GATEWAY, HOST_IF, NODE, RED, SENDER, UPLINK, UPLINK_MAC,
+    World, ip, key, request_key, tuple, with_task_mac,
 };
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 const LOOPBACK: u32 = 1;
-/// Index of the interface on which the node receives packets from its tasks.
-pub const HOST_IF: u32 = 7;
 const ANN_PORT: &str = "10.0.1.10:40000";
 const FAR: &str = "9.9.9.9:443";
 /// Source address that host processes see for traffic from tasks.
@@ -42,8 +42,13 @@ impl World {
         self.interface(ANN_IF, BLUE, "10.0.1.10", "198.18.0.1", EGRESS);
         self.interface(BOB_IF, BLUE, "10.0.1.11", "0.0.0.0", EGRESS);
         self.interface(CID_IF, RED, "10.0.1.11", "198.18.0.2", EGRESS);
-        self.put(map::EGRESS_SOURCES, UPLINK, ip(NODE));
+        self.set_egress_source(NODE);
         self.map::<Array<_, u32>>(map::HOST_DEVICE).set(0, HOST_IF, 0).unwrap();
+    }
+
+    fn set_egress_source(&mut self, source: &str) {
+        self.put(map::EGRESS_SOURCES, UPLINK, ip(source));
+        self.put(map::EGRESS_SOURCES6, UPLINK, Address::from(address(source)));
     }
 }
 
@@ -77,7 +82,7 @@ fn tasks_with_same_address_and_port_get_distinct_nat_ports() {
     let mut ports = vec![];
     for (interface, endpoint) in [(BOB_IF, BOB), (CID_IF, CID)] {
         let sent = world.task(interface, &udp(from, "9.9.9.9:53"));
-        let port = u16::from_be_bytes(sent.output.bytes[34..36].try_into().unwrap());
+        let port = source_port(&sent.output.bytes);
         assert_eq!(sent.redirected(), [3, UPLINK, 0, 0]);
         ports.push((interface, endpoint, port));
     }
@@ -142,9 +147,18 @@ fn egress_rejects_unroutable_and_reserved_destinations() {
     // routed through an interface that is not an uplink. The third is a loopback address, the fourth is in 0.0.0.0/8,
     // and the last is reserved by the dataplane.
     for address in ["198.51.100.1", "203.0.113.1", "127.0.0.1", "0.0.0.1", "169.254.53.54"] {
-        let sent = syn(ANN_PORT, &format!("{address}:443")).dmac(mac(GATEWAY.parse().unwrap()));
-        let reply = error(GATEWAY, "10.0.1.10", 3, 0, 0, &sent).generated();
-        world.task(ANN_IF, &sent).rejected(DropReason::NoRoute, ANN_IF, reply);
+        for packet in [syn, udp] {
+            let (to, gateway) = (format!("{address}:443"), mac(GATEWAY.parse().unwrap()));
+            let sent = packet(ANN_PORT, &to).dmac(gateway);
+            // An IPv6 client must be able to fall back to IPv4 at once.
+            let is_routed = ["198.51.100.1", "203.0.113.1"].contains(&address);
+            let reply = if is_ipv6() && is_routed && matches!(sent.body, Body::Tcp { .. }) {
+                tcp(&to, ANN_PORT, RST | ACK).no_payload().seq(0, 1001).smac(gateway)
+            } else {
+                error(GATEWAY, "10.0.1.10", 3, 0, 0, &sent)
+            };
+            world.task(ANN_IF, &sent).rejected(DropReason::NoRoute, ANN_IF, reply.generated());
+        }
     }
     let sent = raw("10.0.1.10", "9.9.9.9", 47).dmac(mac(GATEWAY.parse().unwrap()));
     let reply = error(GATEWAY, "10.0.1.10", 3, 0, 0, &sent).generated();
@@ -316,13 +330,18 @@ fn one_task_connects_from_every_ephemeral_port_to_one_destination() {
         run(uplink, UPLINK, tcp(FAR, &format!("{NODE}:{outside}"), SYN | ACK));
         run(task, ANN_IF, tcp(&from, FAR, ACK).seq(1001, 1001));
     };
-    world.loaded.netns.run(|| (32_768..61_000).for_each(connect)).unwrap();
+    let is_ipv6 = is_ipv6();
+    let connect_all = || {
+        select_ipv6(is_ipv6);
+        (32_768..61_000).for_each(connect);
+    };
+    world.loaded.netns.run(connect_all).unwrap();
     assert_eq!(world.new_drops(), []);
     assert_eq!(world.flows(), (0, 2 * 28_232));
 }
 
 fn source_port(frame: &[u8]) -> u16 {
-    u16::from_be_bytes([frame[34], frame[35]])
+    u16::from_be_bytes([frame[transport_offset()], frame[transport_offset() + 1]])
 }
 
 #[test]
@@ -340,12 +359,12 @@ fn udp_flow_and_ping_follow_new_node_address() {
     // from `EGRESS_SOURCES`, which is also the fallback on kernels whose route lookup returns no source address.
     world.put(
         map::NODE_ADDRESSES,
-        ip("192.0.2.5"),
+        short("192.0.2.5"),
         NodeAddress { ifindex: UPLINK, mac: UPLINK_MAC, flags: 0 },
     );
-    world.put(map::EGRESS_SOURCES, UPLINK, ip("192.0.2.5"));
+    world.set_egress_source("192.0.2.5");
     send_from(&mut world, NODE);
-    world.remove::<_, NodeAddress>(map::NODE_ADDRESSES, &ip(NODE));
+    world.remove::<_, NodeAddress>(map::NODE_ADDRESSES, &short(NODE));
     send_from(&mut world, "192.0.2.5");
     assert_eq!(world.flows(), (4, 0), "the old translations should be removed");
 }
@@ -370,7 +389,7 @@ fn random_nat_port_avoids_ports_bound_on_host() {
     let mut world = open();
     // Bind host sockets to 500 of the NAT ports. The task's source ports 5000 and 5001 map to the same NAT port, so the
     // second flow gets a random port, which must not be one of the bound ports.
-    let bind = |port| UdpSocket::bind(("0.0.0.0", port)).unwrap();
+    let bind = |port| UdpSocket::bind(("::", port)).unwrap();
     let _sockets = world.loaded.netns.run(|| (20_000..20_500).map(bind).collect::<Vec<_>>()).unwrap();
     for server in 1..=300 {
         let server = format!("9.9.9.9:{server}");
@@ -426,3 +445,29 @@ fn fragmented_egress_ping_is_translated() {
         world.frame(program::UPLINK_INGRESS, UPLINK, &frame).passed();
     }
 }
+
+also_over_ipv6![
+    egress_connection_uses_node_address_and_gets_replies,
+    tasks_with_same_address_and_port_get_distinct_nat_ports,
+    egress_ping_identifier_is_translated,
+    egress_icmp_errors_are_translated_in_both_directions,
+    internal_network_rejects_egress,
+    egress_rejects_unroutable_and_reserved_destinations,
+    blocking_cloud_metadata_rejects_existing_and_new_flows,
+    last_hop_packet_reaches_host_but_no_task,
+    task_cannot_send_packets_to_the_vxlan_port,
+    source_address_of_packet_from_task_to_host_is_translated,
+    packets_matching_no_egress_flow_pass_to_host,
+    egress_connection_survives_if_its_nat_port_becomes_a_published_port,
+    outgoing_tcp_segment_is_rejected_with_rst_if_it_has_no_conntrack_entry,
+    reply_to_egress_traffic_is_passed_to_host_if_task_was_removed,
+    one_task_cannot_exhaust_egress_ports,
+    egress_port_is_reused_after_close,
+    one_task_connects_from_every_ephemeral_port_to_one_destination,
+    udp_flow_and_ping_follow_new_node_address,
+    egress_nat_rewrites_source_port_unless_task_publishes_it,
+    random_nat_port_avoids_ports_bound_on_host,
+    replacement_task_takes_over_nat_mapping_of_published_port,
+    new_egress_flow_invalidates_cached_host_delivery_verdict,
+    fragmented_egress_ping_is_translated,
+];

@@ -5,6 +5,7 @@ use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::program;
 
+use crate::family::also_over_ipv6;
 use crate::packet::{ACK, Packet, error, mac, tcp, udp};
 use crate::run::Context;
 use crate::world::{ANN_IF, BLUE, BOB, BOB_IF, CLIENT, GATEWAY, NODE, PEER, RIA, UPLINK, VIP, World};
@@ -185,3 +186,12 @@ fn mtu_check_uses_gso_segment_size() {
     world.with(program::TASK_EGRESS, gso(1411), &sent.bytes()).rejected(DropReason::TooBig, ANN_IF, icmp);
     world.counted(Path::OverlayOut, 1);
 }
+
+also_over_ipv6![
+    icmp_error_from_external_client_reaches_backend,
+    nat_keeps_router_address_as_source_of_icmp_error,
+    icmp_error_for_remote_backend_is_tunnelled,
+    tunnelled_icmp_error_reaches_backend,
+    icmp_error_from_backend_reaches_external_client,
+    oversized_packet_from_client_triggers_icmp_fragmentation_needed,
+];

@@ -8,6 +8,7 @@ use mesh_abi::egress::node_port;
 use mesh_abi::net::Endpoint;
 use mesh_abi::{Be16, map};
 
+use crate::family::also_over_ipv6;
 use crate::packet::{ACK, FIN, RST, SYN, syn, tcp, udp};
 use crate::world::{
     ANN, ANN_IF, BLUE, BOB, BOB_IF, FLOWS_CAPACITY, NODE, PEER, PEER2, REQUESTS_CAPACITY, RIA, UPLINK, World,
@@ -318,3 +319,17 @@ fn spoofed_packets_cannot_shorten_egress_flow_timeout() {
     let flow = world.flow(&FlowKey::new(BLUE, tuple(from, far), TCP)).unwrap();
     assert_eq!(idle_limit(TCP, flow.state, flow.flags), 86_400 * SECOND);
 }
+
+also_over_ipv6![
+    tcp_flow_is_established_only_by_correct_ack_number,
+    handshakes_complete_during_syn_flood,
+    handshakes_complete_during_other_floods,
+    egress_flows_survive_external_syn_flood,
+    idle_connections_to_remote_backends_survive_syn_flood,
+    udp_flows_keep_their_backend_after_conntrack_eviction,
+    valid_ack_does_not_establish_flow_after_backend_has_sent_rst,
+    out_of_window_fin_and_rst_are_ignored,
+    rst_from_client_is_not_trusted_until_backend_also_sends_rst,
+    connections_keep_their_backend_after_eviction_from_full_conntrack,
+    spoofed_packets_cannot_shorten_egress_flow_timeout,
+];

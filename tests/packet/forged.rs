@@ -4,6 +4,7 @@ use mesh_abi::addressing::{INGRESS_VNI, reply_mac, request_mac};
 use mesh_abi::drop::DropReason;
 use mesh_abi::program;
 
+use crate::family::{also_over_ipv6, is_ipv6};
 use crate::packet::{ACK, Packet, RST, SYN, syn, tcp, udp};
 use crate::published::{FROM, PUBLISHED};
 use crate::world::{BOB, NODE, PEER, PEER2, RIA, UPLINK, World, ip, request_key};
@@ -19,6 +20,11 @@ const LOOPBACK: u32 = 1;
 /// 3. A host process that uses the node's address.
 const OWN_CLIENTS: [&str; 3] = ["169.254.53.54:9998", "169.254.53.55:9998", "192.0.2.11:9998"];
 
+/// Returns the [`OWN_CLIENTS`] that exist in the IP version of this run.
+fn own_clients() -> &'static [&'static str] {
+    &OWN_CLIENTS[is_ipv6().into()..]
+}
+
 fn reply(packet: Packet) -> Packet {
     packet.dmac(reply_mac(ip(NODE)))
 }
@@ -28,7 +34,7 @@ fn forged_reply_to_host_process_is_dropped() {
     let mut world = World::new();
     world.publish(8080, 80, TCP, &[RIA]);
     world.publish(8080, 80, UDP, &[RIA]);
-    for client in OWN_CLIENTS {
+    for client in own_clients() {
         for sent in [udp(PUBLISHED, client), syn(PUBLISHED, client), tcp(PUBLISHED, client, ACK)] {
             world.tunnel(INGRESS_VNI, PEER, &reply(sent)).dropped(DropReason::TunnelReply);
         }
@@ -74,7 +80,7 @@ fn host_process_receives_reply_from_remote_backend() {
 fn external_request_with_spoofed_local_source_is_not_load_balanced() {
     let mut world = World::new();
     world.publish(8080, 80, UDP, &[RIA]);
-    for client in OWN_CLIENTS {
+    for client in own_clients() {
         world.uplink(&udp(client, PUBLISHED)).passed();
     }
     assert_eq!(world.flows(), (0, 0));
@@ -150,3 +156,12 @@ fn outgoing_udp_from_node_address_to_vxlan_port_is_dropped() {
     assert!(!leave(tcp("192.0.2.11:40000", "192.0.2.12:4789", ACK)));
     assert!(!leave(udp("192.0.2.77:40000", "192.0.2.12:4789")));
 }
+
+also_over_ipv6![
+    forged_reply_to_host_process_is_dropped,
+    external_request_with_spoofed_local_source_is_not_load_balanced,
+    syn_ack_and_rst_without_conntrack_entry_are_not_forwarded,
+    tunnelled_reply_from_wrong_node_or_port_is_dropped,
+    conntrack_entry_stores_last_peer_that_forwarded_the_request,
+    tunnelled_reply_is_dropped_if_its_inner_destination_is_vxlan_port,
+];

@@ -5,6 +5,7 @@ use mesh_abi::conntrack::{FragmentKey, FragmentPorts};
 use mesh_abi::drop::DropReason;
 use mesh_abi::{map, program};
 
+use crate::family::also_over_ipv6;
 use crate::packet::{Packet, mac, ping, udp};
 use crate::world::{ANN_IF, BLUE, BOB, BOB_IF, NODE, PEER, RIA, UPLINK, World};
 
@@ -84,3 +85,5 @@ fn all_fragments_of_ping_reach_destination_task() {
         world.frame(program::TASK_EGRESS, ANN_IF, frame).reaches_task(BOB_IF, &frame[..]);
     }
 }
+
+also_over_ipv6![fragmented_request_is_tunnelled_to_backend,];

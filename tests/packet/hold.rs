@@ -9,6 +9,7 @@ use mesh_policy::Label;
 use mesh_traffic::Counts;
 
 use crate::edges;
+use crate::family::also_over_ipv6;
 use crate::packet::{ACK, Packet, RST, SYN, syn, tcp, udp};
 use crate::rules::policy_of;
 use crate::world::{ANN, ANN_IF, BLUE, BOB, BOB_IF, PEER, RIA, SERVICE, VIP, World, ip};
@@ -121,3 +122,8 @@ fn task_of_same_service_is_not_held() {
     world.put(map::TASK_INTERFACES, ANN_IF, TaskInterface { service: SERVICE, ..interface });
     assert_rejected(&mut world, &syn(CALLER, VIP_PORT), DropReason::NoBackend);
 }
+
+also_over_ipv6![
+    flows_without_backend_are_dropped_until_deadline,
+    refusals_of_starting_backend_are_dropped_until_deadline,
+];

@@ -6,6 +6,7 @@ use mesh_abi::drop::DropReason;
 use mesh_abi::net::{NodeAddress, NodeConfig, OFF_LINK, Peer, REPLY_DIRECT, SHARED};
 use mesh_abi::{map, program};
 
+use crate::family::{also_over_ipv6, short};
 use crate::packet::{ACK, SYN, clamped, syn, tcp};
 use crate::world::{BLUE, BOB, BOB_IF, PEER, RIA, UPLINK, VXLAN, World, ip};
 
@@ -16,7 +17,7 @@ const BOB_PORT: &str = "10.0.1.11:80";
 
 fn world(flags: u16) -> World {
     let mut world = World::new();
-    world.put(map::NODE_ADDRESSES, ip("203.0.113.1"), NodeAddress { ifindex: SECOND, mac: [2; 6], flags });
+    world.put(map::NODE_ADDRESSES, short("203.0.113.1"), NodeAddress { ifindex: SECOND, mac: [2; 6], flags });
     world.publish(8080, 80, TCP, &[BOB]);
     world
 }
@@ -95,3 +96,9 @@ fn tunnel_packet_is_dropped_unless_sent_to_tunnel_endpoint_address() {
     world.set_config(NodeConfig { data_path_addr: ip("203.0.113.1"), ..NodeConfig::default() });
     world.device_frame(BLUE, PEER, &syn("10.0.1.20:1", BOB_PORT).bytes()).dropped(DropReason::NoTunnelKey);
 }
+
+also_over_ipv6![
+    reply_is_sent_on_same_interface_as_request_unless_request_was_spoofed,
+    external_packets_with_loopback_source_are_dropped,
+    external_packets_without_unicast_source_are_dropped,
+];

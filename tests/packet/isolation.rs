@@ -4,9 +4,8 @@ use mesh_abi::drop::DropReason;
 use mesh_abi::net::{Endpoint, PUBLISHED_ONLY};
 use mesh_abi::program;
 
-use crate::egress::HOST_IF;
 use crate::packet::{ACK, SYN, error, ping, syn, tcp, udp};
-use crate::world::{ANN_IF, BLUE, BOB, BOB_IF, GATEWAY, NODE, PEER, RIA, UPLINK, World, ip};
+use crate::world::{ANN_IF, BLUE, BOB, BOB_IF, GATEWAY, HOST_IF, NODE, PEER, RIA, UPLINK, World, ip};
 
 const TCP: u8 = 6;
 const LOOPBACK: u32 = 1;

@@ -13,7 +13,9 @@ use mesh_dataplane::netns::Netns;
 
 use crate::clock::Clock;
 use crate::run::Tunnel;
-use crate::world::{FLOWS_CAPACITY, NEIGHBOUR, NODE, OPENING_CAPACITY, PEER, REQUESTS_CAPACITY, UPLINK};
+use crate::world::{
+    FLOWS_CAPACITY, HOST_IF, NEIGHBOUR, NODE, OPENING_CAPACITY, PEER, REQUESTS_CAPACITY, UPLINK,
+};
 
 /// The eBPF object, loaded once and used by one test at a time.
 pub struct Loaded {
@@ -101,4 +103,10 @@ fn make_interfaces() {
     ip(&format!("neighbour add {NEIGHBOUR} lladdr 02:00:00:00:00:99 dev if{UPLINK} nud permanent"));
     ip("route add unreachable 198.51.100.0/24");
     ip("route add 203.0.113.0/24 dev if4");
+    // The same for the IPv6 addresses of `family.rs`.
+    std::fs::write(format!("/proc/sys/net/ipv6/conf/if{HOST_IF}/forwarding"), "1").unwrap();
+    ip(&format!("address add 2001:db8:c000:20b::1/56 dev if{UPLINK} nodad"));
+    ip(&format!("route add default via fe80::1 dev if{UPLINK}"));
+    ip("route add unreachable 2001:db8:c633:6400::/56");
+    ip("route add 2001:db8:cb00:7100::/56 dev if4");
 }

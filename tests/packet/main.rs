@@ -13,6 +13,7 @@
 
 mod clock;
 mod encrypted;
+mod family;
 mod outcome;
 mod packet;
 mod rules;
@@ -38,6 +39,7 @@ mod fragments;
 mod fuzz;
 mod hold;
 mod interfaces;
+mod ipv6;
 mod isolation;
 mod kept_addresses;
 mod load;

@@ -15,6 +15,7 @@ use mesh_abi::map;
 use mesh_abi::net::{Endpoint, Frontend};
 use mesh_abi::program::UPLINK_INGRESS;
 
+use crate::family::also_over_ipv6;
 use crate::packet::{ACK, Packet, SYN, error, syn, tcp};
 use crate::world::{BLUE, BOB, BOB_IF, NODE, PEER, PEER2, RIA, UPLINK, VXLAN, World, ip};
 
@@ -203,3 +204,17 @@ fn spoofed_syn_cannot_move_maglev_connection_to_another_backend() {
         back,
     );
 }
+
+also_over_ipv6![
+    reply_to_connection_lookup_is_dropped_if_sender_was_not_queried,
+    backend_is_chosen_locally_if_search_for_connection_owner_is_rate_limited,
+    node_returns_forwarded_tcp_segment_of_unknown_connection_without_creating_flow,
+    another_node_can_take_over_tcp_connection_only_with_valid_sequence_numbers,
+    tunnelled_reply_is_dropped_if_backend_is_local,
+    maglev_flow_has_no_conntrack_entry_until_selected_node_rejects_tcp_segment,
+    icmp_errors_and_fragments_are_forwarded_to_backend_that_maglev_selects,
+    packet_of_unknown_maglev_connection_is_dropped_if_backend_search_is_rate_limited,
+    node_owns_connection_only_after_client_acknowledges_syn_ack,
+    backend_node_tracks_connection_only_after_correct_reply_to_challenge_ack,
+    spoofed_syn_cannot_move_maglev_connection_to_another_backend,
+];

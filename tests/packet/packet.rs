@@ -1,19 +1,23 @@
 //! Builders for test packets. Lengths and checksums are computed here, independently of the code under test.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
+
+use crate::family::{is_ipv6, is_task, settings, to_ipv6};
 
 pub const FIN: u8 = 1;
 pub const SYN: u8 = 2;
 pub const RST: u8 = 4;
 pub const ACK: u8 = 16;
 
-/// An IPv4 packet in an Ethernet frame. By default, the MAC addresses are derived from the IP addresses.
+/// An IP packet in an Ethernet frame. By default, the MAC addresses are derived from the IP addresses.
 #[derive(Debug, Clone)]
 pub struct Packet {
     pub smac: [u8; 6],
     pub dmac: [u8; 6],
     pub src: Ipv4Addr,
     pub dst: Ipv4Addr,
+    /// The source and the destination if the packet is IPv6. The other fields keep their meaning from IPv4.
+    pub ipv6: Option<[Ipv6Addr; 2]>,
     pub id: u16,
     pub fragment: u16,
     pub ttl: u8,
@@ -39,8 +43,10 @@ fn at(text: &str) -> SocketAddrV4 {
 }
 
 fn new(src: Ipv4Addr, dst: Ipv4Addr, body: Body) -> Packet {
-    let (smac, dmac) = (mac(src), mac(dst));
-    Packet { smac, dmac, src, dst, id: 0x1234, fragment: 0x4000, ttl: 63, options: vec![], body }
+    let ipv6 = (is_ipv6() && !(is_task(src) && is_task(dst))).then(|| [src, dst].map(to_ipv6));
+    let [smac, dmac] =
+        ipv6.map_or([src, dst], |both| both.map(|it| settings().short_form(it.into()))).map(mac);
+    Packet { smac, dmac, src, dst, ipv6, id: 0x1234, fragment: 0x4000, ttl: 63, options: vec![], body }
 }
 
 /// Builds a TCP segment between two socket addresses such as `10.0.1.10:40000`.
@@ -57,10 +63,14 @@ pub fn syn(from: &str, to: &str) -> Packet {
     tcp(from, to, SYN).no_payload().tcp_options(&[2, 4, 0x05, 0xb4])
 }
 
-/// Builds a SYN whose MSS is 1410 bytes, which is the value that the dataplane should clamp it to. Segments of that
-/// size fit into the tunnel to the test fixture's first peer node.
+/// Returns the MSS whose segments fit into the tunnel to the test fixture's first peer node.
+pub fn tunnel_mss() -> [u8; 2] {
+    if is_ipv6() { 1390_u16 } else { 1410 }.to_be_bytes()
+}
+
+/// Builds a SYN with the [`tunnel_mss`], to which the dataplane should clamp it.
 pub fn clamped(from: &str, to: &str) -> Packet {
-    syn(from, to).tcp_options(&[2, 4, 0x05, 0x82])
+    syn(from, to).tcp_options(&[[2, 4], tunnel_mss()].concat())
 }
 
 pub fn udp(from: &str, to: &str) -> Packet {
@@ -82,12 +92,13 @@ pub fn pong(from: &str, to: &str) -> Packet {
 }
 
 /// Builds an ICMP error of type `kind` about the packet `about`. The error quotes that packet's IP header and the next
-/// eight bytes.
+/// 8 bytes, or 16 bytes in IPv6.
 pub fn error(from: &str, to: &str, kind: u8, code: u8, mtu: u16, about: &Packet) -> Packet {
     let [high, low] = mtu.to_be_bytes();
-    let quote = about.bytes()[14..42].to_vec();
+    let quote = about.bytes()[14..if about.ipv6.is_some() { 70 } else { 42 }].to_vec();
     let body = Body::Icmp { kind, code, rest: [0, 0, high, low], payload: quote };
-    new(from.parse().unwrap(), to.parse().unwrap(), body)
+    let [from, to] = [from, to].map(|address| address.parse().unwrap());
+    Packet { ipv6: about.ipv6.map(|_| [from, to].map(to_ipv6)), ..new(from, to, body) }
 }
 
 pub fn raw(from: &str, to: &str, protocol: u8) -> Packet {
@@ -110,6 +121,16 @@ impl Packet {
     pub fn generated(mut self) -> Self {
         (self.id, self.ttl) = (0, 64);
         self
+    }
+
+    /// Makes this an IPv6 packet between two addresses.
+    pub fn between(self, src: &str, dst: &str) -> Self {
+        Self { ipv6: Some([src, dst].map(|address| address.parse().unwrap())), ..self }
+    }
+
+    /// Makes this an IPv4 packet in both runs of a test.
+    pub fn ipv4(self) -> Self {
+        Self { ipv6: None, smac: mac(self.src), dmac: mac(self.dst), ..self }
     }
 
     pub fn may_fragment(mut self) -> Self {
@@ -169,9 +190,17 @@ impl Packet {
         match self.body {
             Body::Tcp { .. } => 6,
             Body::Udp { .. } => 17,
+            Body::Icmp { .. } if self.ipv6.is_some() => 58,
             Body::Icmp { .. } => 1,
             Body::Raw { protocol, .. } => protocol,
         }
+    }
+
+    fn addresses(&self) -> Vec<u8> {
+        self.ipv6.map_or_else(
+            || [self.src.octets(), self.dst.octets()].concat(),
+            |both| both.map(|it| it.octets()).concat(),
+        )
     }
 
     /// Serialises the transport header and payload, including the checksum.
@@ -197,7 +226,8 @@ impl Packet {
                 checksum.then_some(6)
             }
             Body::Icmp { kind, code, rest, payload } => {
-                bytes.extend([*kind, *code, 0, 0]);
+                bytes.extend(if self.ipv6.is_some() { icmpv6(*kind, *code) } else { [*kind, *code] });
+                bytes.extend([0, 0]);
                 bytes.extend(rest);
                 bytes.extend(payload);
                 Some(2)
@@ -210,7 +240,7 @@ impl Packet {
         if let Some(checksum_offset) = checksum_offset {
             let mut covered = vec![];
             if self.protocol() != 1 {
-                covered.extend([self.src.octets(), self.dst.octets()].concat());
+                covered.extend(self.addresses());
                 covered.extend([0, self.protocol()]);
                 covered.extend(u16::try_from(bytes.len()).unwrap().to_be_bytes());
             }
@@ -223,17 +253,32 @@ impl Packet {
     /// Builds an Ethernet frame whose IP payload is `part`. `fragment` is the 16-bit IP header field that holds the
     /// flags and the fragment offset.
     fn frame(&self, fragment: u16, part: &[u8]) -> Vec<u8> {
+        if self.ipv6.is_some() {
+            return self.ipv6_frame(fragment, part);
+        }
         let header = 20 + self.options.len();
         let mut ip = vec![0x40 | u8::try_from(header / 4).unwrap(), 0];
         ip.extend(u16::try_from(header + part.len()).unwrap().to_be_bytes());
         ip.extend(self.id.to_be_bytes());
         ip.extend(fragment.to_be_bytes());
         ip.extend([self.ttl, self.protocol(), 0, 0]);
-        ip.extend([self.src.octets(), self.dst.octets()].concat());
+        ip.extend(self.addresses());
         ip.extend(&self.options);
         let sum = checksum(&ip);
         ip[10..12].copy_from_slice(&sum.to_be_bytes());
         [&self.dmac[..], &self.smac[..], &[8, 0], &ip, part].concat()
+    }
+
+    fn ipv6_frame(&self, fragment: u16, part: &[u8]) -> Vec<u8> {
+        let (mut next_header, mut extension) = (self.protocol(), Vec::new());
+        if fragment & 0x3fff != 0 {
+            let offset = fragment << 3 | fragment >> 13 & 1;
+            extension = [[next_header, 0], offset.to_be_bytes(), [0, 0], self.id.to_be_bytes()].concat();
+            next_header = 44;
+        }
+        let length = u16::try_from(extension.len() + part.len()).unwrap().to_be_bytes();
+        let fixed = [[0x86, 0xdd], [0x60, 0], [0, 0], length, [next_header, self.ttl]].concat();
+        [&self.dmac[..], &self.smac[..], &fixed, &self.addresses(), &extension, part].concat()
     }
 
     pub fn bytes(&self) -> Vec<u8> {
@@ -246,6 +291,20 @@ impl Packet {
         let whole = self.transport();
         let offset = u16::try_from(first / 8).unwrap();
         [self.frame(0x2000, &whole[..first]), self.frame(offset, &whole[first..])]
+    }
+}
+
+/// Returns the ICMPv6 type and code that correspond to those of ICMP (RFC 7915 section 4.2).
+fn icmpv6(kind: u8, code: u8) -> [u8; 2] {
+    match (kind, code) {
+        (8, _) => [128, 0],
+        (0, _) => [129, 0],
+        (3, 0) => [1, 0],
+        (3, 1) => [1, 3],
+        (3, 3) => [1, 4],
+        (3, 4) => [2, 0],
+        (11, _) => [3, code],
+        _ => [kind, code],
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests network policy on single packets. Compares verdicts with a reference model, and tries to bypass the rules.
 
-use std::net::Ipv4Addr;
+use std::net::Ipv6Addr;
 
 use mesh_abi::addressing::{INGRESS_VNI, request_mac, task_mac};
 use mesh_abi::balancing::LOOPBACK_ONLY;
@@ -20,6 +20,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
+use crate::family::{self, also_over_ipv6, settings, short};
 use crate::outcome::Outcome;
 use crate::packet::{ACK, Packet, RST, SYN, error, ping, pong, raw, syn, tcp, udp};
 use crate::proxy::{DAN, DAN_IF};
@@ -100,8 +101,8 @@ const PORTS: [u16; 7] = [1, 79, 80, 81, 255, 256, 65_535];
 
 /// Returns whether `policy_verdict`, which `meshctl explain` runs, allows the connection.
 fn explained(world: &World, connection: &Connection) -> bool {
-    connection.queries().iter().all(
-        |(_, PolicyQuery { endpoint, caller, src, dst, scope, port, protocol, service })| {
+    connection.queries(&settings()).iter().all(
+        |(_, PolicyQuery { endpoint, caller, src, dst, scope, port, protocol, service, ends })| {
             let words = [*endpoint, *caller, src.raw(), dst.raw(), *scope].map(u32::to_ne_bytes);
             let halves = [*port, *protocol].map(u16::to_ne_bytes);
             let frame = [
@@ -109,6 +110,7 @@ fn explained(world: &World, connection: &Connection) -> bool {
                 words.as_flattened(),
                 halves.as_flattened(),
                 service.map(u64::to_ne_bytes).as_flattened(),
+                [ends.outside, ends.node].map(|end| Ipv6Addr::from(end).octets()).as_flattened(),
             ]
             .concat();
             let output =
@@ -458,14 +460,15 @@ fn host_packet_on_task_veth_is_dropped() {
 
 /// Records that the service with policy 1 publishes the TCP port `port` at another node's `address`.
 fn guard_port(world: &mut World, address: &str, port: u16) {
-    let key = PublishedKey { address: ip(address), port: Be16::new(port), protocol: TCP, reserved: 0 };
+    let address = if matches!(address, "0.0.0.0" | "255.255.255.255") { ip(address) } else { short(address) };
+    let key = PublishedKey { address, port: Be16::new(port), protocol: TCP, reserved: 0 };
     world.put(map::GUARDED_PORTS, key, 1_u64);
 }
 
 #[test]
 fn task_is_refused_at_every_address_of_another_node() {
     let mut world = published(&[(Label::Allow, "/*")], RIA);
-    world.put(map::PEER_ADDRESSES, ip("9.9.9.9"), 0_u8);
+    world.put(map::PEER_ADDRESSES, short("9.9.9.9"), 0_u8);
     guard_port(&mut world, "0.0.0.0", 8080);
     guard_port(&mut world, "9.9.9.9", 81);
     guard_port(&mut world, "255.255.255.255", 512);
@@ -518,9 +521,9 @@ fn reported_address_affects_clients_only_after_proof() {
 }
 
 /// Records, as the DNS server would, that `name` has resolved to `address` for `BOB`.
-fn resolve(world: &mut World, name: &str, address: &str) -> ResolvedKey {
+pub fn resolve(world: &mut World, name: &str, address: &str) -> ResolvedKey {
     let (key, mut value) =
-        (ResolvedKey { policy: 1, address: ip(address), reserved: 0 }, ResolvedNames::default());
+        (ResolvedKey { policy: 1, address: family::address(address).into() }, ResolvedNames::default());
     value.names[3] = peer_key(&domain_key(name.rsplit('.').map(str::as_bytes)));
     world.put(map::RESOLVED_ADDRESSES, key, value);
     key
@@ -547,9 +550,14 @@ fn egress_is_limited_to_subnets_and_resolved_names() {
         let outcome = world.task(BOB_IF, &syn(BOB_PORT, &format!("{address}:{port}")));
         assert_eq!(outcome.output.cb[..2] != [2, BOB_IF], allowed, "{address}:{port}");
         assert_eq!(world.new_drops(), Vec::from_iter((!allowed).then_some(DropReason::PolicyEgress)));
-        let counterpart = Counterpart::Destination(address.parse::<Ipv4Addr>().unwrap());
+        let counterpart = Counterpart::Destination(family::address(address));
         let connection = Connection { endpoint: BOB, counterpart, port, udp: false };
-        assert_eq!(world.loaded.netns.clone().run(|| explained(&world, &connection)).unwrap(), allowed);
+        let is_ipv6 = family::is_ipv6();
+        let explain = || {
+            family::select_ipv6(is_ipv6);
+            explained(&world, &connection)
+        };
+        assert_eq!(world.loaded.netns.clone().run(explain).unwrap(), allowed);
     }
 }
 
@@ -587,3 +595,11 @@ fn egress_flow_survives_dns_entry_eviction_but_not_rule_removal() {
     world.uplink(&reply).dropped(DropReason::PolicyEgress);
     assert_eq!(world.task(BOB_IF, &request).output.cb[..2], [2, BOB_IF]);
 }
+
+also_over_ipv6![
+    denied_client_is_dropped_silently_on_ingress_and_backend_nodes,
+    revoked_client_is_blocked_in_both_directions,
+    task_is_refused_at_every_address_of_another_node,
+    egress_is_limited_to_subnets_and_resolved_names,
+    egress_flow_survives_dns_entry_eviction_but_not_rule_removal,
+];

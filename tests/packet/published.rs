@@ -7,7 +7,8 @@ use mesh_abi::drop::DropReason;
 use mesh_abi::net::REPLY_DIRECT;
 use mesh_abi::{map, program};
 
-use crate::packet::{ACK, FIN, Packet, RST, SYN, arp, clamped, error, mac, ping, syn, tcp, udp};
+use crate::family::also_over_ipv6;
+use crate::packet::{ACK, FIN, Packet, RST, SYN, arp, clamped, error, mac, ping, syn, tcp, tunnel_mss, udp};
 use crate::world::{
     BLUE, BOB, BOB_IF, CLIENT, NODE, PEER, RIA, UPLINK, UPLINK_MAC, World, ip, request_key, tuple,
 };
@@ -96,7 +97,7 @@ fn mss_is_clamped_when_other_tcp_options_precede_it() {
             bytes
         };
         let sent = syn(&from, THERE).tcp_options(&options([0x05, 0xb4]));
-        let expected = syn(&from, BOB_PORT).tcp_options(&options([0x05, 0x82]));
+        let expected = syn(&from, BOB_PORT).tcp_options(&options(tunnel_mss()));
         world.tunnel(INGRESS_VNI, PEER, &request(&sent, BOB)).reaches_task(BOB_IF, expected);
     }
 }
@@ -246,7 +247,7 @@ fn tunnelled_syn_ack_has_mss_clamped() {
     let mut world = World::new();
     receive_from_peer(&mut world);
     let answer = tcp(BOB_PORT, FROM, SYN | ACK).tcp_options(&[2, 4, 0x05, 0xb4]);
-    let sent = tcp("192.0.2.12:8080", FROM, SYN | ACK).tcp_options(&[2, 4, 0x05, 0x82]);
+    let sent = tcp("192.0.2.12:8080", FROM, SYN | ACK).tcp_options(&[[2, 4], tunnel_mss()].concat());
     world.task(BOB_IF, &answer).enters_tunnel(INGRESS_VNI, PEER, reply(&sent, PEER));
 }
 
@@ -304,3 +305,26 @@ fn flow_record_contains_client_address() {
     assert_eq!((record.vni, record.node, record.service), (INGRESS_VNI, ip(NODE), 7));
     assert_eq!((record.original, record.translated), (tuple(FROM, PUBLISHED), tuple(FROM, BOB_PORT)));
 }
+
+also_over_ipv6![
+    published_port_preserves_client_address,
+    local_backend_reply_leaves_through_uplink,
+    request_and_reply_are_forwarded_through_published_udp_port,
+    request_for_remote_backend_is_tunnelled_unmodified,
+    mss_of_tunnelled_syn_is_clamped,
+    mss_is_clamped_when_other_tcp_options_precede_it,
+    mss_is_not_clamped_if_already_small_or_options_are_malformed,
+    forwarded_flow_keeps_its_backend_when_backend_list_changes,
+    forwarded_connection_is_tracked_as_established_after_tcp_handshake,
+    connections_to_published_port_are_distributed_round_robin,
+    ack_without_conntrack_entry_is_forwarded_to_remote_backend,
+    ack_without_conntrack_entry_is_delivered_to_local_backend,
+    published_port_ignores_tcp_rst_for_unknown_connection,
+    published_port_without_backends_rejects_requests,
+    unrelated_uplink_traffic_passes_to_host,
+    reply_is_tunnelled_to_node_that_received_request,
+    tunnelled_syn_ack_has_mss_clamped,
+    handshake_and_teardown_packets_from_backend_are_sent_through_ingress_node,
+    connection_to_published_port_is_reset_if_backend_is_removed,
+    flow_record_contains_client_address,
+];

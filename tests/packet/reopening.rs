@@ -7,6 +7,7 @@ use mesh_abi::conntrack::{Flow, SECOND};
 use mesh_abi::counter::Path;
 use mesh_abi::map;
 
+use crate::family::also_over_ipv6;
 use crate::packet::{ACK, FIN, RST, SYN, mac, syn, tcp, udp};
 use crate::world::{ANN, ANN_IF, BLUE, BOB, BOB_IF, NODE, PEER, RIA, World, ip, key, request_key};
 
@@ -325,3 +326,14 @@ fn udp_packets_addressed_directly_to_a_draining_task_still_reach_it() {
     }
     world.counted(Path::Reopened, 0);
 }
+
+also_over_ipv6![
+    established_connection_to_published_port_keeps_its_backend_after_new_syn,
+    syn_to_published_port_gets_new_backend_after_reset,
+    draining_backend_is_not_chosen_when_client_reconnects_after_rst,
+    late_syn_ack_completes_handshake_on_published_port,
+    answered_syn_follows_new_choice_of_receiving_node,
+    syn_to_published_port_gets_new_backend_if_old_one_was_removed,
+    retried_syn_to_published_port_avoids_draining_backend,
+    udp_flow_to_published_port_is_moved_when_its_backend_is_draining,
+];

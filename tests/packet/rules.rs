@@ -2,11 +2,13 @@
 
 use aya::maps::LpmTrie;
 use aya::maps::lpm_trie::Key;
+use ipnet::IpNet;
 use mesh_abi::map;
 use mesh_abi::net::{Endpoint, TaskInterface};
 use mesh_abi::policy::{KEY_DATA_LEN, RuleEntry, peer_key};
-use mesh_policy::{Label, Policy, RuleList, service_key};
+use mesh_policy::{Label, Peer, Policy, Rule, RuleList, service_key};
 
+use crate::family;
 use crate::world::World;
 
 impl World {
@@ -32,11 +34,17 @@ impl World {
     }
 }
 
+fn in_family(rule: Rule) -> Rule {
+    let Peer::Subnet(IpNet::V4(subnet)) = rule.peer else { return rule };
+    Rule { peer: Peer::Subnet(family::subnet(subnet)), ..rule }
+}
+
 /// Builds the network policy for a service with `labels`, with audit mode turned off.
 pub fn policy_of(id: u64, service: &str, labels: &[(Label, &str)]) -> Policy {
     let list = |(label, text): &(Label, &str)| RuleList {
         label: *label,
-        rules: mesh_policy::parse(*label, text, "").unwrap().into(),
+        rules: Vec::from_iter(mesh_policy::parse(*label, text, "").unwrap().into_iter().map(in_family))
+            .into(),
         audit: false,
     };
     Policy { id, service: service.to_owned(), lists: labels.iter().map(list).collect() }

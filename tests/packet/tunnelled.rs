@@ -4,9 +4,10 @@ use mesh_abi::addressing::{INGRESS_VNI, reply_mac, request_mac};
 use mesh_abi::conntrack::State;
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
-use mesh_abi::net::{DRAINING, Endpoint, PUBLISHED_ONLY};
+use mesh_abi::net::{DRAINING, Endpoint, HAS_IPV6, PUBLISHED_ONLY};
 use mesh_abi::program;
 
+use crate::family::also_over_ipv6;
 use crate::packet::{ACK, FIN, Packet, RST, SYN, clamped, mac, ping, syn, tcp, udp};
 use crate::wire;
 use crate::world::{
@@ -221,7 +222,7 @@ fn forwarded_syn_gets_tcp_reset_if_backend_does_not_serve_published_port() {
     // yet.
     let mut world = World::new();
     world.publish(8080, 80, TCP, &[]);
-    world.endpoint(bob(Endpoint::publishes(SERVICE) | DRAINING));
+    world.endpoint(bob(Endpoint::publishes(SERVICE) | DRAINING | HAS_IPV6));
     world.tunnel(INGRESS_VNI, PEER, &sent).bytes_to(BOB_IF);
 }
 
@@ -296,3 +297,18 @@ fn forwarded_flow_enters_closing_state_after_both_sides_send_fin() {
     world.tunnel(INGRESS_VNI, PEER, &fin).leaves_by(UPLINK, &fin);
     assert_eq!(state(&mut world), State::Closing as u8);
 }
+
+also_over_ipv6![
+    forwarded_request_reaches_local_backend,
+    existing_flow_continues_after_its_port_is_unpublished,
+    forwarded_request_for_unknown_backend_is_rejected_with_tcp_reset,
+    node_returns_tcp_reset_if_backend_of_forwarded_request_is_not_local,
+    forwarded_syn_gets_tcp_reset_if_backend_does_not_serve_published_port,
+    node_returns_tcp_reset_for_forwarded_request_to_unpublished_port,
+    tunnelled_tcp_segment_reaches_backend_even_if_conntrack_has_no_entry,
+    ping_is_dropped_if_it_arrives_through_ingress_tunnel,
+    forwarded_request_is_dropped_if_destination_mac_contains_no_backend_id,
+    tunnelled_reply_reaches_client_unmodified,
+    tunnelled_reply_is_dropped_if_source_is_another_nodes_address,
+    forwarded_flow_enters_closing_state_after_both_sides_send_fin,
+];

@@ -19,11 +19,12 @@ use mesh_abi::conntrack::{Flow, FlowKey, FragmentKey, FragmentPorts, RequestRate
 use mesh_abi::counter::{Count, Path};
 use mesh_abi::dns::{DnsAddresses, DnsName, DnsNetworks};
 use mesh_abi::drop::DropReason;
+use mesh_abi::ipv6::Address;
 use mesh_abi::kept::KeptAddress;
 use mesh_abi::map::FLOW_MAPS;
 use mesh_abi::net::{
-    ClientKey, DRAINING, DnsClient, Endpoint, EndpointKey, FabricKey, Frontend, NodeAddress, NodeConfig,
-    Peer, PublishedKey, TaskInterface,
+    ClientKey, DRAINING, DnsClient, Endpoint, EndpointKey, FabricKey, Frontend, HAS_IPV6, NodeAddress,
+    NodeConfig, Peer, PublishedKey, SHARED, TaskInterface,
 };
 use mesh_abi::policy::{PingKey, ResolvedKey, ResolvedNames};
 use mesh_abi::proxy::{ProxiedKey, ProxiedPort, ProxyTarget};
@@ -34,7 +35,7 @@ use crate::loaded::{LOADED, Loaded};
 use crate::outcome::{Outcome, PASSED};
 use crate::packet::Packet;
 use crate::run::{Context, NO_TAIL_CALL, Output, test_run};
-use crate::wire;
+use crate::{family, wire};
 
 pub const BLUE: u32 = 100;
 pub const RED: u32 = 200;
@@ -62,6 +63,8 @@ pub const CID_IF: u32 = 4;
 pub const DNS_IF: u32 = 5;
 pub const UPLINK: u32 = 6;
 pub const VXLAN: u32 = 7;
+/// Index of the interface on which the node receives packets from its tasks.
+pub const HOST_IF: u32 = 7;
 pub const UPLINK_MAC: [u8; 6] = [2, 0, 0, 0, 0, 6];
 
 /// Capacity of `FLOWS`, the map of established TCP flows.
@@ -159,7 +162,7 @@ impl World {
             vni: BLUE,
             address: ip("10.0.1.10"),
             ifindex: ANN_IF,
-            flags: Endpoint::publishes(SERVICE),
+            flags: Endpoint::publishes(SERVICE) | HAS_IPV6,
             ..Endpoint::default()
         });
         self.endpoint(Endpoint {
@@ -168,7 +171,7 @@ impl World {
             address: ip("10.0.1.11"),
             ifindex: BOB_IF,
             node: Be32::ZERO,
-            flags: Endpoint::publishes(SERVICE),
+            flags: Endpoint::publishes(SERVICE) | HAS_IPV6,
             ..Endpoint::default()
         });
         self.endpoint(Endpoint {
@@ -197,6 +200,11 @@ impl World {
         self.put(map::PEERS, ip(PEER2), Peer { tunnel_mtu: 0, flags: 0 });
         let local = NodeAddress { ifindex: UPLINK, mac: UPLINK_MAC, flags: 0 };
         self.put(map::NODE_ADDRESSES, ip(NODE), local);
+        if family::is_ipv6() {
+            self.put(map::NODE_ADDRESSES, family::short(NODE), NodeAddress { flags: SHARED, ..local });
+            self.put(map::PEER_ADDRESSES, family::short(PEER), 0_u8);
+            self.map::<Array<_, u32>>(map::HOST_DEVICE).set(0, HOST_IF, 0).unwrap();
+        }
     }
 
     /// Writes the test node's default `NodeConfig` to its BPF map, with the `flags` field set as given.
@@ -210,6 +218,7 @@ impl World {
             flags: flags | mesh_abi::net::XDP_TESTED,
             data_path_port: Be16::new(4789),
             reserved: 0,
+            ipv6: family::settings(),
         };
         self.set_config(config);
     }
@@ -328,7 +337,9 @@ impl World {
     pub fn flood(&mut self, packets: impl Iterator<Item = (u32, Packet)> + Send) {
         let [uplink, task] =
             [program::UPLINK_INGRESS, program::TASK_EGRESS].map(|name| self.loaded.program(name));
+        let is_ipv6 = family::is_ipv6();
         let receive = || {
+            family::select_ipv6(is_ipv6);
             // An LRU map does not evict the newest entries of another CPU.
             stay_on_one_cpu();
             for (ifindex, packet) in packets {
@@ -501,6 +512,7 @@ fn clear(ebpf: &mut Ebpf) {
     clear_map::<PublishedKey, u64>(ebpf, map::GUARDED_PORTS);
     clear_map::<Be32, NodeAddress>(ebpf, map::NODE_ADDRESSES);
     clear_map::<u32, Be32>(ebpf, map::EGRESS_SOURCES);
+    clear_map::<u32, Address>(ebpf, map::EGRESS_SOURCES6);
     clear_map::<ClientKey, u8>(ebpf, map::ROUTED_CLIENTS);
     clear_map::<EndpointKey, Frontend>(ebpf, map::VIPS);
     clear_map::<ProxiedKey, ProxiedPort>(ebpf, map::PROXIED_PORTS);
@@ -547,8 +559,8 @@ pub fn tuple(from: &str, to: &str) -> Tuple {
     let split = |text: &str| text.parse::<std::net::SocketAddrV4>().unwrap();
     let (from, to) = (split(from), split(to));
     Tuple {
-        src: (*from.ip()).into(),
-        dst: (*to.ip()).into(),
+        src: family::short(&from.ip().to_string()),
+        dst: family::short(&to.ip().to_string()),
         sport: Be16::new(from.port()),
         dport: Be16::new(to.port()),
     }

@@ -11,6 +11,7 @@ create_network() {
     ip link set lo up
     ip link add br0 address 52:54:00:00:00:c8 type bridge
     ip address add 192.0.2.200/24 dev br0
+    ip address add 2001:db8::200/64 dev br0 nodad
     ip link set br0 up
 }
 

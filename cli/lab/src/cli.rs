@@ -343,7 +343,7 @@ async fn apply_fault(layout: &Layout, verb: FaultVerb, output: &mut dyn Output) 
             fault::degrade_link(layout, node, conditions).await
         }
         FaultVerb::Readdress { node } => {
-            fault::readdress(layout, node).map(|new| output.print(&new.to_string()))
+            fault::readdress(layout, node).await.map(|new| output.print(&new.to_string()))
         }
         FaultVerb::Heal => fault::heal(layout).await,
         FaultVerb::KillEngine => engine::kill(layout),

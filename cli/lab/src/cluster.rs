@@ -30,7 +30,7 @@ pub fn create(
     let Some((first, rest)) = state.nodes.split_first() else { return Ok(()) };
     progress(&format!("{}: swarm init", first.name));
     let advertise = first.advertise_flag();
-    let mut init = vec!["swarm", "init"];
+    let mut init = vec!["swarm", "init", "--ipv6", "on"];
     init.extend(advertise.as_deref());
     init.extend(encryption.into_iter().flat_map(|value| ["--encryption", value]));
     meshctl(layout, first.name, &init)?;

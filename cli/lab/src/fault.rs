@@ -102,7 +102,7 @@ pub async fn start(layout: &Layout, node: NodeName) -> Result<(), LabError> {
         NodeState::Frozen => {
             cgroup::freeze(&layout.node_cgroup(node), false)?;
             fabric::set_uplink(layout, Machine::Node(node), true).await?;
-            site_network::configure_uplink(layout, record, &settings)?;
+            site_network::configure_uplink(layout, record).await?;
         }
         NodeState::Dead => daemon::start(layout, record, &settings)?,
         NodeState::Crashed => node::boot(layout, record, &settings).await?,
@@ -147,7 +147,7 @@ pub async fn degrade_link(
 }
 
 /// Gives the site of `node` a new public address, and returns the address. Fails unless the node is a worker at a site.
-pub fn readdress(layout: &Layout, node: NodeName) -> Result<IpAddr, LabError> {
+pub async fn readdress(layout: &Layout, node: NodeName) -> Result<IpAddr, LabError> {
     let mut state = LabState::load(layout)?;
     let used: Vec<Ipv4Addr> = state.nodes.iter().filter_map(|record| Some(record.site?.address)).collect();
     let record = state.node(layout, node)?;
@@ -159,7 +159,7 @@ pub fn readdress(layout: &Layout, node: NodeName) -> Result<IpAddr, LabError> {
         .min_by_key(|address| *address < site.address)
         .ok_or_else(|| fabric::fabric_error("choose a new address")("all spare addresses are in use"))?;
     if record.state() != NodeState::Crashed {
-        site_network::change_address(layout, node, site)?;
+        site_network::change_address(layout, node, site).await?;
     }
     record.site = Some(site);
     state.save(layout).map(|()| site.public_address())

@@ -7,6 +7,8 @@ use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd;
 use std::process::Command;
 
+use ipnet::IpNet;
+use mesh_dataplane::netlink::Netlink;
 use mesh_dataplane::netns::Netns;
 use mesh_dataplane::sysctl;
 use nix::libc;
@@ -38,22 +40,18 @@ pub async fn connect(layout: &Layout, record: &NodeRecord, settings: &NodeSettin
             configure_router(&router, site, private.node)?;
         }
     }
-    configure_uplink(layout, record, settings)
+    configure_uplink(layout, record).await
 }
 
 /// Adds a node's private address, IPv6 address and default route, as far as the node has them. Call this function again
 /// after the uplink was down, because the kernel then deletes routes and IPv6 addresses.
-pub fn configure_uplink(
-    layout: &Layout,
-    record: &NodeRecord,
-    settings: &NodeSettings,
-) -> Result<(), LabError> {
+pub async fn configure_uplink(layout: &Layout, record: &NodeRecord) -> Result<(), LabError> {
     let node = fabric::netns(layout, Machine::Node(record.name))?;
     let Some(site) = record.site else {
-        return if settings.dual_stack { add_ipv6(&node, record.name.address()) } else { Ok(()) };
+        return add_ipv6(&node, record.name.address()).await;
     };
     let Some(private) = site.kind.private_network(record.name) else {
-        add_ipv6(&node, site.address)?;
+        add_ipv6(&node, site.address).await?;
         return ip(&node, &format!("-6 route replace default dev {UPLINK}"));
     };
     ip(&node, "link set lo up")?;
@@ -62,17 +60,24 @@ pub fn configure_uplink(
     ip(&node, &format!("route replace default via {}", private.router))
 }
 
-/// Gives the uplink in `netns` the IPv6 address that belongs to `address`.
-pub fn add_ipv6(netns: &Netns, address: Ipv4Addr) -> Result<(), LabError> {
-    ip(netns, &format!("address replace {}/64 dev {UPLINK} nodad", ipv6_address(address)))
+/// Gives the uplink in `netns` the IPv6 address that belongs to `address`. Does nothing if the uplink cannot have one,
+/// because of the kernel or an MTU below 1280.
+pub async fn add_ipv6(netns: &Netns, address: Ipv4Addr) -> Result<(), LabError> {
+    if !sysctl::read(netns, &format!("net/ipv6/conf/{UPLINK}/disable_ipv6")).is_ok_and(|value| value == "0") {
+        return Ok(());
+    }
+    let address = IpNet::new_assert(ipv6_address(address).into(), 64);
+    async { Netlink::open(netns)?.add_address(UPLINK, address).await }
+        .await
+        .map_err(fabric_error("add an IPv6 address"))
 }
 
 /// Replaces the public address of a node's site with the address in `site`. A router forgets all its connections.
-pub fn change_address(layout: &Layout, node: NodeName, site: Site) -> Result<(), LabError> {
+pub async fn change_address(layout: &Layout, node: NodeName, site: Site) -> Result<(), LabError> {
     let Some(private) = site.kind.private_network(node) else {
         let node = fabric::netns(layout, Machine::Node(node))?;
         ip(&node, &format!("-6 address flush dev {UPLINK} scope global"))?;
-        return add_ipv6(&node, site.address);
+        return add_ipv6(&node, site.address).await;
     };
     let router = Netns::open(&layout.router(node)).map_err(fabric_error("open the router's namespace"))?;
     ip(&router, &format!("-4 address flush dev {UPLINK}"))?;

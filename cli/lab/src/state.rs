@@ -26,8 +26,6 @@ pub struct NodeSettings {
     pub runtime: String,
     /// The value of meshd's `--xdp` flag.
     pub xdp: String,
-    /// Whether the machines that are not at a site also have an IPv6 address.
-    pub dual_stack: bool,
 }
 
 /// The contents of a lab's state file.

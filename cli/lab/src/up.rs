@@ -74,7 +74,7 @@ fn check_site(kind: SiteKind, manager: bool, has_ipv6: bool) -> Result<(), LabEr
     let rule = if manager && kind != SiteKind::OneToOne {
         "one-to-one for a manager, because all nodes must be able to connect to it"
     } else if kind == SiteKind::Ipv6 && !has_ipv6 {
-        "a lab in which n1 has IPv6, which requires `lab up --site` and no site for n1"
+        "a lab in which n1 has IPv6, which requires no site for n1"
     } else {
         return Ok(());
     };
@@ -90,7 +90,6 @@ pub async fn run(layout: &Layout, options: &Options, output: &mut dyn Output) ->
         mtu: options.mtu,
         runtime: options.runtime.clone(),
         xdp: options.xdp.clone(),
-        dual_stack: !options.sites.is_empty(),
     };
     if layout.state().exists() {
         return Err(LabError::AlreadyUp { name: layout.name.clone() });
@@ -161,9 +160,7 @@ async fn create(
     fabric::create(layout).await?;
     Namespaces::at(layout.namespaces_dir(Machine::Client)).create("client", None)?;
     fabric::connect(layout, Machine::Client, options.mtu).await?;
-    if settings.dual_stack {
-        site_network::add_ipv6(&fabric::netns(layout, Machine::Client)?, Machine::Client.address())?;
-    }
+    site_network::add_ipv6(&fabric::netns(layout, Machine::Client)?, Machine::Client.address()).await?;
 
     if settings.runtime == engine::RUNTIME {
         output.progress("starting a Docker Engine");
@@ -189,7 +186,7 @@ pub async fn add(
     output: &mut dyn Output,
 ) -> Result<NodeName, LabError> {
     let mut state = LabState::load(layout)?;
-    let has_ipv6 = state.settings.dual_stack && state.nodes.first().is_some_and(|first| first.site.is_none());
+    let has_ipv6 = state.nodes.first().is_some_and(|first| first.site.is_none());
     site.map_or(Ok(()), |kind| check_site(kind, manager, has_ipv6))?;
     let last = state.nodes.iter().map(|record| record.name.number()).max().unwrap_or(0);
     let name =

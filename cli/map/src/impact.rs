@@ -10,7 +10,7 @@ use mesh_api::map::MapEdge;
 use mesh_policy::{Label, Peer, Rule, domain_key, public_subnets, service_key};
 
 use crate::learn::has_passed;
-use crate::summary::port_name;
+use crate::summary::{host_port, port_name};
 
 /// A change of one policy label that can deny traffic which is allowed now.
 #[derive(Debug)]
@@ -135,7 +135,7 @@ fn describe(edge: &MapEdge) -> String {
         Some(seconds) => format!("last used {} ago", human_duration(seconds.into()).to_lowercase()),
         None => "used since meshd started".to_owned(),
     };
-    format!("{} -> {}:{}, {used}", edge.caller.name, edge.target.name, port_name(edge))
+    format!("{} -> {}, {used}", edge.caller.name, host_port(&edge.target.name, port_name(edge)))
 }
 
 /// Returns whether `rules` allow the traffic of `edge`, or `None` if the edge has too little detail to decide.
@@ -161,10 +161,13 @@ fn allows(rules: &[Rule], edge: &MapEdge) -> Option<bool> {
 fn covers(peer: &Peer, edge: &MapEdge, target: &str) -> Option<bool> {
     let address = target.parse::<IpAddr>().ok();
     let key = match peer {
-        Peer::Subnet(subnet) if subnet.prefix_len() == 0 => return Some(true),
+        // The IP version is unknown too. Tasks prefer IPv4.
+        Peer::Subnet(subnet) if subnet.prefix_len() == 0 && address.is_none() => {
+            return subnet.addr().is_ipv4().then_some(true);
+        }
         Peer::Subnet(subnet) => return address.map(|address| subnet.contains(&address)),
         Peer::Internet => {
-            let IpAddr::V4(address) = address? else { return Some(false) };
+            let address = address?;
             return Some(public_subnets().iter().any(|subnet| subnet.contains(&address)));
         }
         Peer::Service(_) | Peer::ServicePrefix(_) if edge.caller.is_service() => {

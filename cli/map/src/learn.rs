@@ -6,7 +6,7 @@ use mesh_api::human::{human_duration, printable};
 use mesh_api::map::{MapEdge, MapParty, ServiceMap};
 use mesh_policy::{Label, Peer};
 
-use crate::summary::{Summary, edge_name, short_name};
+use crate::summary::{Summary, edge_name, host_port, short_name};
 
 /// The network policy that [`labels`] has derived from observed traffic.
 #[derive(Debug, PartialEq, Eq)]
@@ -74,8 +74,10 @@ pub fn labels(stack: &str, services: &[String], map: &ServiceMap, window: Option
                 ));
             }
             // `Peer` escapes a host name that is also a keyword.
-            let peers =
-                target.name.split(',').map(|peer| format!("{}:{port}", Peer::Domain(peer.to_owned())));
+            let peers = target
+                .name
+                .split(',')
+                .map(|peer| host_port(&Peer::Domain(peer.to_owned()).to_string(), &port));
             rules.entry((&caller.name, Label::Egress)).or_default().extend(peers);
         } else if is_member(target) && caller.is_service() {
             let short = short_name(caller, stack);

@@ -98,7 +98,7 @@ impl Daemon {
         }
         match edge.target.kind.as_str() {
             "service" => wanted.push(("target", &edge.target.name)),
-            "external" if edge.target.name.parse::<std::net::Ipv4Addr>().is_ok() => {
+            "external" if edge.target.name.parse::<std::net::IpAddr>().is_ok() => {
                 wanted.extend([("kind", "egress"), ("address", &edge.target.name)]);
             }
             "external" => wanted.extend([("kind", "egress"), ("target", "")]),

@@ -120,13 +120,14 @@ pub(crate) fn port_name(edge: &MapEdge) -> String {
     }
 }
 
+/// Joins a host and a port. An IPv6 address gets brackets.
+pub(crate) fn host_port(host: &str, port: impl std::fmt::Display) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
 /// Formats the edge's target with its port, if it has one, such as `db:5432`.
 pub(crate) fn target_name(edge: &MapEdge) -> String {
-    if edge.port == 0 {
-        edge.target.name.clone()
-    } else {
-        format!("{}:{}", edge.target.name, port_name(edge))
-    }
+    if edge.port == 0 { edge.target.name.clone() } else { host_port(&edge.target.name, port_name(edge)) }
 }
 
 /// Formats both ends of the edge, such as `web → db:5432`.

@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::Daemon;
 use crate::summary::{
-    self, Health, NOT_MEASURED, Summary, number, port_name, rate, request_cells, target_name,
+    self, Health, NOT_MEASURED, Summary, host_port, number, port_name, rate, request_cells, target_name,
 };
 
 /// Time between the end of one refresh and the start of the next.
@@ -229,7 +229,7 @@ impl View {
             .place
             .edge
             .iter()
-            .map(|it| format!("{} → {}:{}", it.caller.name, it.target.name, port_name(it)));
+            .map(|it| format!("{} → {}", it.caller.name, host_port(&it.target.name, port_name(it))));
         let task = self
             .place
             .task

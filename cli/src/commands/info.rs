@@ -108,6 +108,7 @@ fn settings(cluster: &Swarm) -> Vec<String> {
         format!(" Gateway Subnet: {}", spec.labels.get(GATEWAY_SUBNET).map_or("none", String::as_str)),
         format!(" Data Path Port: {}", cluster.data_path_port),
         format!(" Encryption: {}", cluster.encryption.stage),
+        format!(" IPv6: {}", spec.labels.get(mesh_api::label::IPV6).map_or("off", String::as_str)),
         " Orchestration:".to_owned(),
         format!(
             "  Task History Retention Limit: {}",

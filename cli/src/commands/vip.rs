@@ -39,6 +39,7 @@ const FIELDS: &[(&str, &str)] = &[
     ("Backends", "BACKEND ADDRESSES"),
     ("ProxiedPorts", "PROXIED PORTS"),
     ("State", "STATE"),
+    ("IPv6Addresses", "IPV6 ADDRESSES"),
 ];
 
 /// Runs the selected subcommand.
@@ -72,6 +73,7 @@ fn list(mut vips: Vec<Vip>, args: &ListArgs, output: &mut Output) -> Result<(), 
     let mut columns = vec!["Service", "Address", "Network"];
     columns.extend(vips.iter().any(|vip| !vip.proxied_ports.is_empty()).then_some("ProxiedPorts"));
     columns.extend(vips.iter().any(|vip| outage(vip).is_some()).then_some("State"));
+    columns.extend(vips.iter().any(|vip| !vip.ipv6_addresses.is_empty()).then_some("IPv6Addresses"));
     columns.extend(["Count", "Backends"]);
     Listing { fields: FIELDS, columns: &columns, rows }.show(args, output)
 }
@@ -94,6 +96,7 @@ fn row(vip: &Vip, no_trunc: bool) -> Row {
             if no_trunc { backends } else { ellipsis(&backends, 60) },
             vip.proxied_ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", "),
             outage(vip).unwrap_or_else(|| "forwarding".to_owned()),
+            vip.ipv6_addresses.join(", "),
         ],
     )
 }

@@ -11,7 +11,7 @@ mod settings;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -180,9 +180,9 @@ pub struct PeerView {
     /// [`EngineInfo`](crate::engine_info::EngineInfo).
     #[n(2)]
     pub public_keys: Vec<String>,
-    /// All IPv4 addresses that the node reports as its own, and the addresses that NAT maps to the node.
+    /// All addresses that the node reports as its own, and the addresses that NAT maps to the node.
     #[cbor(n(3), skip_if = "mesh_encoding::is_default")]
-    pub addresses: Vec<Ipv4Addr>,
+    pub addresses: Vec<IpAddr>,
     /// Whether the managers have no proof that `address` belongs to the node.
     #[cbor(n(4), skip_if = "mesh_encoding::is_default")]
     pub is_unproven: bool,
@@ -351,6 +351,9 @@ pub struct ServiceView {
     pub hold: Duration,
     #[cbor(n(14), skip_if = "mesh_encoding::is_default")]
     pub former_targets: FormerTargets,
+    /// See [`TRANSLATE_IPV6`](crate::label::TRANSLATE_IPV6).
+    #[cbor(n(15), skip_if = "mesh_encoding::is_default")]
+    pub translates_ipv6: bool,
 }
 
 /// A published port of a service, as sent to nodes.

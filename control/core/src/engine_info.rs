@@ -3,7 +3,7 @@
 //! Clients and placement constraints see the facts as Docker's engine labels. See [`EngineInfo::labels`].
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use minicbor::{Decode, Encode};
 
@@ -31,7 +31,7 @@ pub struct EngineInfo {
     /// The node's public keys for encrypted traffic, newest first. Managers pass them on without decoding them.
     #[n(3)]
     pub public_keys: Vec<String>,
-    /// The addresses on which the node serves published ports.
+    /// The IPv4 addresses on which the node serves published ports.
     #[n(4)]
     pub published_on: Vec<IpAddr>,
     /// The interfaces that cannot serve published ports.
@@ -52,6 +52,9 @@ pub struct EngineInfo {
     /// Whether the request proxy serves the current table, or `None` if the node needs no proxy.
     #[n(10)]
     pub request_proxy: Option<bool>,
+    /// The IPv6 addresses on which the node serves published ports while IPv6 is on.
+    #[cbor(n(11), skip_if = "mesh_encoding::is_default")]
+    pub ipv6_addresses: Vec<Ipv6Addr>,
 }
 
 /// The state of a node's gateway.
@@ -121,6 +124,7 @@ impl EngineInfo {
         }
         truncate(unsupported, ENTRIES_MAX);
         truncate(&mut self.published_on, ENTRIES_MAX);
+        truncate(&mut self.ipv6_addresses, ENTRIES_MAX);
         truncate(&mut self.unreachable_peers, REPORTED_MAX);
         truncate(&mut self.candidates, REPORTED_MAX);
         self.gateway.iter_mut().for_each(GatewayStatus::sanitize);
@@ -154,6 +158,7 @@ const LABELS: &[(&str, Render)] = &[
     ("xdp", |info| join(&info.xdp)),
     ("overlay-keys", |info| join(&info.public_keys)),
     ("published-on", |info| join(&info.published_on)),
+    ("ipv6-addresses", |info| join(&info.ipv6_addresses)),
     ("not-published-on", |info| join(&info.excluded_interfaces)),
     ("encryption-stage", |info| join(info.encryption_stage.map(Stage::name))),
     ("unreachable-peers", |info| join(&info.unreachable_peers)),

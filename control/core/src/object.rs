@@ -155,6 +155,9 @@ pub struct Cluster {
     pub https: Option<HttpsKeys>,
     #[cbor(n(15), skip_if = "mesh_encoding::is_default")]
     pub monitoring: Monitoring,
+    /// The secret from which the nodes derive the tasks' IPv6 prefix and their hash key. It never changes.
+    #[cbor(n(16), with = "minicbor::bytes")]
+    pub ipv6_seed: [u8; 24],
 }
 
 /// A service: its spec, its allocated VIPs and ports, and the progress of operations on it.

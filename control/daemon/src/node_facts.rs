@@ -41,9 +41,10 @@ pub async fn gather(config: &Config, membership: &Membership) -> NodeFacts {
 /// value that cannot be read is left unchanged.
 async fn refresh(mut facts: NodeFacts, config: &Config) -> NodeFacts {
     match find_uplinks(&config.uplinks, facts.data_path_addr).await {
-        Ok(Uplinks { names, addresses, path_mtu, left_out }) => {
+        Ok(Uplinks { names, addresses, ipv6_addresses, path_mtu, left_out }) => {
             config.describer.update(|engine| {
                 engine.published_on = addresses.into_iter().map(IpAddr::V4).collect();
+                engine.ipv6_addresses = ipv6_addresses.into_iter().collect();
                 engine.excluded_interfaces = left_out;
             });
             (facts.uplinks, facts.path_mtu) = (names, path_mtu);

@@ -3,7 +3,7 @@
 
 mod launch;
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -65,7 +65,7 @@ impl DnsControl {
 
     /// Returns, for each (service, address) pair in `wanted`, the DNS names that the service has resolved to that
     /// address. Also returns the queries that have failed since the previous call.
-    pub async fn destinations(&self, wanted: Vec<(String, Ipv4Addr)>) -> Result<DestinationNames, Error> {
+    pub async fn destinations(&self, wanted: Vec<(String, IpAddr)>) -> Result<DestinationNames, Error> {
         match self.helper.request(&Command::Destinations(wanted)).await? {
             CommandReply::Destinations(names) => Ok(names.sanitized()),
             _ => Err(Error::Unexpected),

@@ -5,7 +5,7 @@
 //! so only valid host names are kept and every table has a size limit.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use hickory_proto::op::{Message, ResponseCode};
@@ -74,9 +74,9 @@ struct Service {
     last_used: u64,
     /// A map from each address to the queried DNS names that resolved to it, with the most recent name last. When this
     /// map is full, its contents replace those of `older`, and it starts empty again.
-    newer: HashMap<Ipv4Addr, Vec<String>>,
+    newer: HashMap<IpAddr, Vec<String>>,
     /// The previous contents of `newer`. An address moves back to `newer` when the service resolves it again.
-    older: HashMap<Ipv4Addr, Vec<String>>,
+    older: HashMap<IpAddr, Vec<String>>,
     failed: BTreeMap<String, u64>,
     /// The queried name and the target host of recent SRV and MX records, oldest first. TXT records have no target.
     referrals: VecDeque<(String, Option<String>)>,
@@ -101,7 +101,7 @@ impl Service {
     }
 
     /// Returns the sorted names that the service has looked up in order to connect to `address`.
-    fn names_of(&self, address: Ipv4Addr) -> Option<Vec<String>> {
+    fn names_of(&self, address: IpAddr) -> Option<Vec<String>> {
         let mut names = self.newer.get(&address).or_else(|| self.older.get(&address))?.clone();
         for (name, target) in &self.referrals {
             if target.as_ref().is_some_and(|target| names.contains(target)) && !names.contains(name) {
@@ -138,7 +138,7 @@ fn host_name(name: &Name) -> Option<String> {
         |label: &[u8]| label.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte));
     let text =
         name.iter().all(is_valid).then(|| name.to_ascii().trim_end_matches('.').to_ascii_lowercase())?;
-    (!text.is_empty() && text.parse::<Ipv4Addr>().is_err()).then_some(text)
+    (!text.is_empty() && text.parse::<IpAddr>().is_err()).then_some(text)
 }
 
 impl Services {
@@ -159,7 +159,7 @@ impl Destinations {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that `service` has resolved `name` to the IPv4 addresses in `answer`. If `answer` is an error and `name`
+    /// Records that `service` has resolved `name` to the addresses in `answer`. If `answer` is an error and `name`
     /// has a single label, as a service name does, counts a failed query instead.
     pub fn record(&self, service: &str, name: &Name, answer: &Message) {
         if answer.metadata.response_code != ResponseCode::NoError && name.num_labels() == 1 {
@@ -174,12 +174,11 @@ impl Destinations {
         state.record_referrals(&name, answer);
         let Service { newer, older, .. } = state;
         for record in usable_records(answer) {
-            let RData::A(address) = &record.data else { continue };
-            if newer.len() >= ADDRESSES_MAX / 2 && !newer.contains_key(&address.0) {
+            let Some(address) = record.data.ip_addr() else { continue };
+            if newer.len() >= ADDRESSES_MAX / 2 && !newer.contains_key(&address) {
                 *older = std::mem::take(newer);
             }
-            let names =
-                newer.entry(address.0).or_insert_with(|| older.remove(&address.0).unwrap_or_default());
+            let names = newer.entry(address).or_insert_with(|| older.remove(&address).unwrap_or_default());
             if names.last() != Some(&name) {
                 names.retain(|known| *known != name);
                 names.drain(..names.len().saturating_sub(NAMES_MAX - 1));
@@ -200,10 +199,9 @@ impl Destinations {
 
     /// Returns the recorded names for each (service, address) pair in `wanted`. Also returns and clears the counts of
     /// failed queries.
-    pub fn take(&self, wanted: &[(String, Ipv4Addr)]) -> DestinationNames {
+    pub fn take(&self, wanted: &[(String, IpAddr)]) -> DestinationNames {
         let mut services = self.lock();
-        let names =
-            |(service, address): &(String, Ipv4Addr)| services.by_name.get(service)?.names_of(*address);
+        let names = |(service, address): &(String, IpAddr)| services.by_name.get(service)?.names_of(*address);
         let names = wanted.iter().map(|key| names(key).unwrap_or_default()).collect();
         let failed = services.by_name.iter_mut().flat_map(|(service, state)| {
             std::mem::take(&mut state.failed).into_iter().map(|(name, count)| (service.clone(), name, count))
@@ -214,6 +212,8 @@ impl Destinations {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use hickory_proto::rr::rdata::{SRV, TXT};
 
     use super::*;
@@ -233,7 +233,9 @@ mod tests {
         }
         (2..10_000).for_each(|address| resolve(&destinations, "crawler", "site.example.", address));
         let wanted = [("app", 1), ("crawler", 1), ("crawler", 2), ("crawler", 9_999)];
-        let found = destinations.take(&wanted.map(|(service, address)| (service.to_owned(), address.into())));
+        let found = destinations.take(
+            &wanted.map(|(service, address)| (service.to_owned(), Ipv4Addr::from_bits(address).into())),
+        );
         assert_eq!(found.names, [vec!["a.example", "b.example"], vec![], vec![], vec!["site.example"]]);
     }
 
@@ -275,7 +277,7 @@ mod tests {
         }
         resolve(&destinations, "app", "a.example.", 1);
         let found =
-            destinations.take(&[1, 2].map(|address| ("app".to_owned(), Ipv4Addr::from_bits(address))));
+            destinations.take(&[1, 2].map(|address| ("app".to_owned(), Ipv4Addr::from_bits(address).into())));
         assert_eq!(found.names[0], ["_db._tcp.db.example", "a.example", "db.example"]);
         assert_eq!(found.names[1], ["_db._tcp.db.example", "db.example"]);
     }

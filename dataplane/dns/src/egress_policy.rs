@@ -6,14 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use aya::maps::lpm_trie::Key;
 use aya::maps::{HashMap as BpfHashMap, LpmTrie, Map, MapData, MapError};
 use hickory_proto::op::Message;
-use hickory_proto::rr::{Name, RData};
+use hickory_proto::rr::Name;
 use mesh_abi::map;
 use mesh_abi::policy::{
     CounterKey, DENIED, KEY_DATA_LEN, PEER_BITS, PeerKey, ResolvedKey, ResolvedNames, RuleEntry, RuleKey,
@@ -62,14 +62,14 @@ struct Maps {
 /// A set of addresses, ordered by the time at which they were last resolved.
 #[derive(Debug, Default)]
 struct Recency {
-    by_age: BTreeMap<u64, Ipv4Addr>,
-    ages: HashMap<Ipv4Addr, u64>,
+    by_age: BTreeMap<u64, IpAddr>,
+    ages: HashMap<IpAddr, u64>,
 }
 
 impl Recency {
     /// Marks `address` as the most recently resolved. If the set then exceeds its limit, evicts and returns the oldest
     /// address.
-    fn touch(&mut self, address: Ipv4Addr) -> Option<Ipv4Addr> {
+    fn touch(&mut self, address: IpAddr) -> Option<IpAddr> {
         let age = self.by_age.last_key_value().map_or(0, |(age, _)| age + 1);
         self.by_age.insert(age, address);
         if let Some(previous) = self.ages.insert(address, age) {
@@ -79,7 +79,7 @@ impl Recency {
     }
 
     /// Removes and returns the oldest address.
-    fn evict(&mut self) -> Option<Ipv4Addr> {
+    fn evict(&mut self) -> Option<IpAddr> {
         let (_, oldest) = self.by_age.pop_first()?;
         self.ages.remove(&oldest);
         Some(oldest)
@@ -90,8 +90,8 @@ fn name_key(name: &Name) -> PeerKey {
     peer_key(&mesh_policy::domain_key(name.iter().rev()))
 }
 
-fn resolved_key(policy: u64, address: Ipv4Addr) -> ResolvedKey {
-    ResolvedKey { policy, address: address.into(), reserved: 0 }
+fn resolved_key(policy: u64, address: IpAddr) -> ResolvedKey {
+    ResolvedKey { policy, address: address.into() }
 }
 
 impl Maps {
@@ -100,7 +100,7 @@ impl Maps {
         let resolved: BpfHashMap<_, ResolvedKey, _> = open(map::RESOLVED_ADDRESSES)?.try_into()?;
         let mut recency = HashMap::<u64, Recency>::new();
         for key in resolved.keys().flatten() {
-            recency.entry(key.policy).or_default().touch(key.address.into());
+            recency.entry(key.policy).or_default().touch(Ipv6Addr::from(key.address).to_canonical());
         }
         // A compromised server must not be able to change the rules.
         let rules = open_read_only(&directory.join(map::POLICY_RULES))?.try_into()?;
@@ -168,7 +168,7 @@ impl EgressPolicy {
         })
     }
 
-    /// Records that `name` resolves to the IPv4 addresses in `answer` for the service with the policy ID `policy`.
+    /// Records that `name` resolves to the addresses in `answer` for the service with the policy ID `policy`.
     /// Fails if the map cannot be written.
     pub fn record(&self, policy: u64, name: &Name, answer: &Message) -> Result<(), MapError> {
         if policy == 0 {
@@ -177,12 +177,12 @@ impl EgressPolicy {
         let name = name_key(name);
         self.with_maps(|Maps { resolved, readers, recency, .. }| {
             for record in usable_records(answer) {
-                let RData::A(address) = &record.data else { continue };
-                if let Some(evicted) = recency.entry(policy).or_default().touch(address.0) {
+                let Some(address) = record.data.ip_addr() else { continue };
+                if let Some(evicted) = recency.entry(policy).or_default().touch(address) {
                     // Ignore errors, because the entry does not exist if its insertion failed earlier.
                     let _ = resolved.remove(&resolved_key(policy, evicted));
                 }
-                let key = resolved_key(policy, address.0);
+                let key = resolved_key(policy, address);
                 let ResolvedNames { mut names } = resolved.get(&key, 0).unwrap_or_default();
                 if names[0] != name {
                     let replaced = names.iter().position(|known| *known == name).unwrap_or(names.len() - 1);
@@ -225,7 +225,8 @@ mod tests {
     fn least_recently_resolved_address_is_evicted_at_the_limit() {
         let mut recency = Recency::default();
         let limit = u32::try_from(ADDRESSES_MAX).unwrap();
-        assert!((0..limit).chain([0]).all(|number| recency.touch(number.into()).is_none()));
-        assert_eq!(recency.touch(limit.into()), Some(1.into()));
+        let address = |number: u32| IpAddr::V4(number.into());
+        assert!((0..limit).chain([0]).all(|number| recency.touch(address(number)).is_none()));
+        assert_eq!(recency.touch(address(limit)), Some(address(1)));
     }
 }

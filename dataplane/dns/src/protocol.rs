@@ -1,6 +1,6 @@
 //! The requests and replies on the DNS server's control socket. [`mesh_helper::protocol`] defines the framing.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use minicbor::{Decode, Encode};
 
@@ -34,7 +34,7 @@ pub enum Command {
     /// Looks up the DNS names of external addresses. Each pair has a calling service and an address that it received in
     /// a DNS answer.
     #[n(5)]
-    Destinations(#[n(0)] Vec<(String, Ipv4Addr)>),
+    Destinations(#[n(0)] Vec<(String, IpAddr)>),
     /// Requests the tasks that have recently exceeded a DNS limit.
     #[n(6)]
     Limited,

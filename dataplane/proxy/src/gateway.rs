@@ -140,7 +140,8 @@ impl Gateway {
         loop {
             let (stream, peer) = self.shared.accept(listener).await;
             // A task that calls its own node counts as that node, as it does on all other nodes.
-            let is_task = peer.ip().to_canonical() == Ipv4Addr::from(TASK_CLIENT.get());
+            let is_task = peer.ip().to_canonical() == Ipv4Addr::from(TASK_CLIENT.get())
+                || Some(peer.ip()) == self.routes.load().settings.task_client;
             let peer = if is_task { stream.local_addr().unwrap_or(peer) } else { peer };
             let permit = self.shared.clients.admit(peer.ip().to_canonical(), drain.clone());
             tokio::spawn(connection::serve(Arc::clone(self), stream, permit, tls.cloned()));

@@ -8,6 +8,7 @@ use aya::Pod;
 use aya::maps::{Array, HashMap, IterableMap, MapData, MapError, PerCpuArray};
 use mesh_abi::addressing::INGRESS_VNI;
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, TCP, UDP};
+use mesh_abi::ipv6::Address;
 use mesh_abi::kept::KeptAddress;
 use mesh_abi::net::{
     DnsClient, Endpoint, EndpointKey, Frontend, NodeAddress, NodeConfig, Peer, PublishedKey, TaskInterface,
@@ -98,6 +99,7 @@ pub struct Maps {
     guarded_ports: Hash<PublishedKey, u64>,
     node_addresses: Hash<Be32, NodeAddress>,
     egress_sources: Hash<u32, Be32>,
+    egress_sources6: Hash<u32, Address>,
     dns_clients: Hash<Be32, DnsClient>,
     vips: Hash<EndpointKey, Frontend>,
     published: Hash<PublishedKey, Frontend>,
@@ -125,6 +127,7 @@ impl Maps {
             guarded_ports: Hash::open(pins, map::GUARDED_PORTS)?,
             node_addresses: Hash::open(pins, map::NODE_ADDRESSES)?,
             egress_sources: Hash::open(pins, map::EGRESS_SOURCES)?,
+            egress_sources6: Hash::open(pins, map::EGRESS_SOURCES6)?,
             dns_clients: Hash::open(pins, map::DNS_CLIENTS)?,
             vips: Hash::open(pins, map::VIPS)?,
             published: Hash::open(pins, map::PUBLISHED_PORTS)?,
@@ -164,6 +167,8 @@ impl Maps {
             self.node_addresses.read_as(|key| MapKey::NodeAddress(key.into()), MapValue::NodeAddress)?,
             self.egress_sources
                 .read_as(MapKey::EgressSource, |value| MapValue::EgressSource(value.into()))?,
+            self.egress_sources6
+                .read_as(MapKey::EgressSource6, |value| MapValue::EgressSource6(value.into()))?,
             self.dns_clients.read_as(|key| MapKey::DnsClient(key.into()), MapValue::DnsClient)?,
         ];
         state.entries.extend(entries.into_iter().flatten());
@@ -270,6 +275,9 @@ impl Maps {
             (MapKey::EgressSource(key), MapValue::EgressSource(value)) => {
                 self.egress_sources.insert(key, value.into())
             }
+            (MapKey::EgressSource6(key), MapValue::EgressSource6(value)) => {
+                self.egress_sources6.insert(key, value.into())
+            }
             (MapKey::DnsClient(key), MapValue::DnsClient(value)) => {
                 self.dns_clients.insert(key.into(), value)
             }
@@ -317,6 +325,7 @@ impl Maps {
             }
             MapKey::NodeAddress(key) => self.node_addresses.remove(&key.into()),
             MapKey::EgressSource(key) => self.egress_sources.remove(&key),
+            MapKey::EgressSource6(key) => self.egress_sources6.remove(&key),
             MapKey::DnsClient(key) => self.dns_clients.remove(&key.into()),
         }
     }

@@ -110,6 +110,7 @@ fn layouts() -> Vec<MapLayout> {
         layout::<PublishedKey, u64>(map::GUARDED_PORTS, MapType::Hash, None),
         layout::<Be32, NodeAddress>(map::NODE_ADDRESSES, MapType::Hash, None),
         layout::<u32, Be32>(map::EGRESS_SOURCES, MapType::Hash, None),
+        layout::<u32, mesh_abi::ipv6::Address>(map::EGRESS_SOURCES6, MapType::Hash, None),
         layout::<EndpointKey, Frontend>(map::VIPS, MapType::Hash, None),
         layout::<ProxiedKey, ProxiedPort>(map::PROXIED_PORTS, MapType::Hash, None),
         layout::<ProxyTarget, u8>(map::PROXY_TARGETS, MapType::Hash, None),

@@ -4,7 +4,7 @@
 //! idle map, but never all of it (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
 
 use std::collections::HashMap;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use mesh_abi::budget::{Budget, FLOW_BUDGETS_LEN, Owner, entries_per_flow};
 use mesh_abi::conntrack::{Flow, FlowKey, SECOND, State, TCP};
@@ -66,7 +66,7 @@ impl Census {
     }
 
     fn add(&mut self, owner: Owner, entries: u64, is_open: bool, protocol: u8) {
-        for payer in [owner.group()].into_iter().chain((owner.id != 0).then_some(owner)) {
+        for payer in [owner.group()].into_iter().chain((owner != owner.group()).then_some(owner)) {
             let usage = self.owners.entry(payer).or_default();
             usage.all += entries;
             usage.open += if is_open { entries } else { 0 };
@@ -143,8 +143,13 @@ pub fn grant(pins: &Pins, census: &Census, state: Option<&DesiredState>) -> Resu
 
 /// Returns the name of `owner` for `meshctl doctor`.
 pub fn name(owner: Owner, state: Option<&DesiredState>) -> String {
-    if owner.group() == Owner::CLIENTS {
+    if owner.class == Owner::CLIENTS.class {
         return format!("client {}", Ipv4Addr::from_bits(owner.id));
+    } else if owner.group() == Owner::CLIENTS {
+        return format!(
+            "client {}/64",
+            Ipv6Addr::from_bits(u128::from(owner.class) << 96 | u128::from(owner.id) << 64)
+        );
     }
     match state.and_then(|state| state.endpoints.get(&owner.id)) {
         Some(endpoint) if !endpoint.task.is_empty() => format!("task {}", endpoint.task),

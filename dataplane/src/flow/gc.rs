@@ -206,8 +206,8 @@ struct Pass<'a> {
 
 impl Pass<'_> {
     /// Deletes every flow that has ended, and renews the budgets and the connection counts of backends. Returns the
-    /// addresses of the blocked clients, except those on this node, for whose connections the programs never search.
-    fn run(&mut self, pins: &Pins, maps: &mut [FlowMap]) -> Result<Vec<Be32>, BpfMapError> {
+    /// blocked clients, except those on this node, for whose connections the programs never search.
+    fn run(&mut self, pins: &Pins, maps: &mut [FlowMap]) -> Result<Vec<Owner>, BpfMapError> {
         let [flows, evicting @ ..] = maps else { return Ok(Vec::new()) };
         let mut census = Census::new(flows.usage.limit);
         let mut counts = Recount::start(pins)?;
@@ -224,11 +224,10 @@ impl Pass<'_> {
             self.sweep(map, |_, _| ())?;
         }
         let own = Hash::<Be32, NodeAddress>::open(pins, map::NODE_ADDRESSES)?;
-        let clients =
-            blocked.iter().filter(|owner| owner.group() == Owner::CLIENTS).map(|owner| Be32::new(owner.id));
-        Ok(clients
-            .filter(|it| !matches!(*it, LOOPBACK_CLIENT | TASK_CLIENT) && own.get(it).is_none())
-            .collect())
+        let is_local =
+            |address| matches!(address, LOOPBACK_CLIENT | TASK_CLIENT) || own.get(&address).is_some();
+        let clients = blocked.into_iter().filter(|owner| owner.group() == Owner::CLIENTS);
+        Ok(clients.filter(|it| it.class != Owner::CLIENTS.class || !is_local(Be32::new(it.id))).collect())
     }
 
     /// Walks `flows` once, deletes the expired flows and calls `count` for each remaining entry. Returns the number of
@@ -345,7 +344,7 @@ struct Timeouts<'a> {
     /// The applied state at the start of the current pass.
     state: Option<&'a DesiredState>,
     /// The outside clients that were at their limit after the previous pass.
-    blocked: &'a [Be32],
+    blocked: &'a [Owner],
 }
 
 impl Timeouts<'_> {
@@ -353,7 +352,7 @@ impl Timeouts<'_> {
     fn of(&self, key: &FlowKey, flow: &Flow) -> u64 {
         let timeout = self.by_state(key, flow, self.under_pressure);
         let is_forwarded = flow.kind == Kind::Remote as u8 && key.protocol == TCP;
-        if is_forwarded && self.blocked.contains(&key.tuple.src) {
+        if is_forwarded && self.blocked.contains(&Owner::of(key, flow)) {
             timeout.min(FORWARDED_TIMEOUT)
         } else {
             timeout
@@ -420,7 +419,8 @@ mod tests {
         let expired = cases.map(|(client, kind, idle)| {
             let flow = Flow { kind: kind as u8, state: State::Established as u8, ..Flow::default() };
             idle * SECOND
-                > Timeouts { blocked: &[Be32::new(1)], ..Timeouts::default() }.of(&key(client), &flow)
+                > Timeouts { blocked: &[Owner::client(Be32::new(1))], ..Timeouts::default() }
+                    .of(&key(client), &flow)
         });
         assert_eq!(expired, [true, false, false, false]);
     }

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::RangeInclusive;
 
+use mesh_abi::ipv6::Settings;
 use mesh_abi::record::{Event, FlowRecord as Raw, RATE_LIMITED, RING_FULL};
 
 use self::log::Log;
@@ -16,7 +17,7 @@ use super::{FlowRecord, record};
 use crate::desired::{Endpoint, EndpointId};
 use crate::reconciler::Applied;
 
-/// Maximum number of events of new and closed flows. Each takes 96 bytes.
+/// Maximum number of events of new and closed flows. Each takes 128 bytes.
 const SUCCESSES_MAX: usize = 32_768;
 /// Maximum number of events of refused, dropped and audited flows.
 const FAILURES_MAX: usize = 16_384;
@@ -61,6 +62,8 @@ pub(super) struct Stored {
     pub target: EndpointId,
     /// The hash of the service against whose share of the log the event counts.
     owner: u8,
+    /// Whether the event is about IPv6, and IPv6 was on at its time.
+    had_ipv6: bool,
 }
 
 /// A bounded history of flow events, with the names that their IDs had at the time.
@@ -72,6 +75,8 @@ pub(crate) struct History {
     /// The endpoints that the events refer to, each with its [`Stored::owner`].
     endpoints: Names<(Endpoint, u8)>,
     services: Names<String>,
+    /// The settings at the last time at which IPv6 was on.
+    ipv6: Settings,
 }
 
 impl log::Entry for Stored {
@@ -87,7 +92,14 @@ impl log::Entry for Stored {
 impl History {
     pub(super) fn new(started: u64) -> Self {
         let (successes, failures) = (Log::new(SUCCESSES_MAX), Log::new(FAILURES_MAX));
-        Self { started, successes, failures, endpoints: Names::default(), services: Names::default() }
+        Self {
+            started,
+            successes,
+            failures,
+            endpoints: Names::default(),
+            services: Names::default(),
+            ipv6: Settings::default(),
+        }
     }
 
     /// Stores an event. Its owner is the caller's service, or the called service if the caller is not a task.
@@ -103,7 +115,9 @@ impl History {
         let caller = self.endpoints.keep(raw.opener, raw.at, endpoint);
         let owner = caller.map_or(raw.service.to_le_bytes()[0], |(_, owner)| *owner);
         let is_success = raw.event == Event::New as u8 || raw.event == Event::Closed as u8;
-        let stored = Stored { raw, target, owner };
+        let ipv6 = raw.ends.is_set().then(|| applied.ipv6_settings()).filter(Settings::is_enabled);
+        self.ipv6 = ipv6.unwrap_or(self.ipv6);
+        let stored = Stored { raw, target, owner, had_ipv6: ipv6.is_some() };
         if is_success { &mut self.successes } else { &mut self.failures }.push(stored);
         stored
     }
@@ -111,7 +125,8 @@ impl History {
     /// Decodes an event and adds its names. Returns `None` if the event is not meant to be shown.
     pub(super) fn decode(&self, stored: &Stored) -> Option<FlowRecord> {
         let endpoint = |id| self.endpoints.get(id).map(|(endpoint, _)| endpoint);
-        record::decode(stored, self.services.get(stored.raw.service).cloned(), endpoint)
+        let settings = if stored.had_ipv6 { self.ipv6 } else { Settings::default() };
+        record::decode(stored, settings, self.services.get(stored.raw.service).cloned(), endpoint)
     }
 
     /// Returns the events for which `wanted` returns `true`, oldest first, and the reasons why some may be missing.
@@ -222,7 +237,7 @@ mod tests {
         assert_eq!(times(&history, &HistoryQuery { period, ..ALL }), (vec![until + 1], vec![gaps[0]]));
         assert_eq!(times(&history, &HistoryQuery { period: until + 1..=until + 1, ..ALL }).1, []);
         assert_eq!(times(&history, &HistoryQuery { successes: false, ..ALL }), (vec![1], vec![]));
-        assert!((SUCCESSES_MAX + FAILURES_MAX) * size_of::<Stored>() < 5_000_000);
+        assert!((SUCCESSES_MAX + FAILURES_MAX) * size_of::<Stored>() < 6_400_000);
     }
 
     #[test]

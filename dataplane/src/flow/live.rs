@@ -5,7 +5,7 @@ use mesh_abi::conntrack::{Direction, Flow, FlowKey, INBOUND, REFUSED, SECOND, id
 use mesh_abi::map;
 use mesh_abi::meter::{self, Meter};
 
-use super::{FlowCounters, FlowPath, FlowProtocol, FlowState, LiveFlow, TaskSockets};
+use super::{Addresses, FlowCounters, FlowPath, FlowProtocol, FlowState, LiveFlow, TaskSockets};
 use crate::bpf::maps::Hash;
 use crate::bpf::pins::{BpfMapError, Pins};
 use crate::reconciler::Applied;
@@ -52,13 +52,14 @@ fn read(key: &FlowKey, flow: &Flow, applied: &Applied, now: u64) -> Option<LiveF
     {
         return None;
     }
+    let addresses = Addresses { settings: applied.ipv6_settings(), ends: flow.ends };
     let path = FlowPath {
         protocol: Some(FlowProtocol::of(key.protocol)).filter(|protocol| protocol.has_ports())?,
         kind: super::kind(flow.kind)?,
         network: super::network(key.vni),
-        client: super::source(&key.tuple),
-        frontend: super::destination(&key.tuple),
-        backend: super::destination(&flow.rewrite),
+        client: addresses.source(&key.tuple),
+        frontend: addresses.destination(&key.tuple),
+        backend: addresses.destination(&flow.rewrite),
         endpoint: flow.backend,
         service: applied.services.name(flow.service).map(str::to_owned),
         task: None,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use aya::maps::{MapData, RingBuf};
 use mesh_abi::drop::DropReason;
+use mesh_abi::ipv6::Settings;
 use mesh_abi::net::{Endpoint, EndpointKey};
 use mesh_abi::record::{Event, FlowRecord as Raw, RING_BYTES};
 use mesh_policy::Label;
@@ -13,7 +14,7 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use super::history::{History, Stored};
-use super::{FlowCounters, FlowEvent, FlowPath, FlowProtocol, FlowRecord};
+use super::{Addresses, FlowCounters, FlowEvent, FlowPath, FlowProtocol, FlowRecord};
 use crate::bpf::maps::Hash;
 use crate::bpf::sys;
 use crate::clock::monotonic_now;
@@ -131,6 +132,7 @@ impl Reader {
 /// unknown, and for a ping that has passed. `endpoint` looks up an endpoint by its ID.
 pub(super) fn decode<'a>(
     Stored { raw, target, .. }: &Stored,
+    settings: Settings,
     service: Option<String>,
     endpoint: impl Fn(EndpointId) -> Option<&'a desired::Endpoint>,
 ) -> Option<FlowRecord> {
@@ -148,13 +150,14 @@ pub(super) fn decode<'a>(
     if !protocol.has_ports() && raw.reason == 0 {
         return None;
     }
+    let addresses = Addresses { settings, ends: raw.ends };
     let path = FlowPath {
         protocol,
         kind: super::kind(raw.kind)?,
         network: super::network(raw.vni),
-        client: super::source(&raw.original),
-        frontend: super::destination(&raw.original),
-        backend: super::destination(&raw.translated),
+        client: addresses.source(&raw.original),
+        frontend: addresses.destination(&raw.original),
+        backend: addresses.destination(&raw.translated),
         endpoint: raw.backend,
         service,
         task: None,
@@ -195,7 +198,7 @@ mod tests {
         }
         bytes.extend([192, 0, 2, 11]);
         bytes.extend([6, 1, 3, 0, 0, 0, 0, 0]);
-        bytes.extend([0; 32]);
+        bytes.extend([0; 64]);
         bytes
     }
 

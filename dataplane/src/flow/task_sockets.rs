@@ -5,22 +5,24 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, Kind, TCP};
 use mesh_abi::proxy::{PROXY_ADDRESS, PROXY_VNI};
 use netlink_packet_core::{NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload};
 use netlink_packet_sock_diag::SockDiagMessage;
-use netlink_packet_sock_diag::constants::{AF_INET, IPPROTO_TCP, TCP_CLOSE, TCP_LISTEN, TCP_TIME_WAIT};
+use netlink_packet_sock_diag::constants::{
+    AF_INET, AF_INET6, IPPROTO_TCP, TCP_CLOSE, TCP_LISTEN, TCP_TIME_WAIT,
+};
 use netlink_packet_sock_diag::inet::{
     ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags, nlas::Nla,
 };
+use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
-use netlink_sys::{Socket, SocketAddr};
 use tokio::sync::watch;
 
-use super::SocketStatistics;
+use super::{Addresses, SocketStatistics, is_translated};
 use crate::desired::{DesiredState, Vni};
 use crate::netns::Netns;
 use crate::reconciler::Applied;
@@ -75,8 +77,8 @@ impl TaskSockets {
     /// Returns the state of the local task's socket for this TCP flow. Returns `Open` until the task list has been
     /// loaded.
     pub fn state(&mut self, key: &FlowKey, flow: &Flow) -> SocketState {
-        let connection = Connection::new(key, flow);
-        if self.tasks.as_ref().is_some_and(|tasks| !tasks.contains_key(&connection.owner())) {
+        let connection = self.connection(key, flow);
+        if self.tasks.as_ref().is_some_and(|tasks| !tasks.contains_key(&connection.owner)) {
             return SocketState::Closed;
         }
         // If the `sock_diag` query fails, assume that the socket exists, so that no live connection is deleted.
@@ -88,13 +90,25 @@ impl TaskSockets {
     /// Returns the statistics of the local task's socket for a flow. Returns `None` if the flow is not TCP, or if the
     /// socket is closed or cannot be queried.
     pub fn statistics(&mut self, key: &FlowKey, flow: &Flow) -> Option<SocketStatistics> {
-        let connection = (key.protocol == TCP).then(|| Connection::new(key, flow))?;
+        let connection = (key.protocol == TCP).then(|| self.connection(key, flow))?;
         connection.statistics(self.netlink(&connection)?)
+    }
+
+    fn connection(&self, key: &FlowKey, flow: &Flow) -> Connection {
+        let mut addresses = Addresses::default();
+        if flow.ends.is_set() {
+            let applied = self.applied.borrow();
+            let backend = applied.state.as_ref().and_then(|state| state.endpoints.get(&flow.backend));
+            if !(flow.kind == Kind::Published as u8 && backend.is_some_and(is_translated)) {
+                addresses = Addresses { settings: applied.ipv6_settings(), ends: flow.ends };
+            }
+        }
+        Connection::new(key, flow, &addresses)
     }
 
     /// Returns a `sock_diag` socket in the network namespace of the connection's task.
     fn netlink(&mut self, connection: &Connection) -> Option<&Socket> {
-        let netns = self.tasks.as_ref()?.get(&connection.owner())?;
+        let netns = self.tasks.as_ref()?.get(&connection.owner)?;
         if !self.open.contains_key(netns) {
             self.open.insert(netns.clone(), open(netns));
         }
@@ -117,26 +131,23 @@ fn is_open(socket: &InetResponse) -> bool {
 /// A TCP connection from the local task's point of view.
 #[derive(Debug, PartialEq, Eq)]
 struct Connection {
-    vni: Vni,
-    local: SocketAddrV4,
-    remote: SocketAddrV4,
+    /// The VNI and IPv4 address of the task that has the socket.
+    owner: (Vni, Ipv4Addr),
+    local: SocketAddr,
+    remote: SocketAddr,
 }
 
 impl Connection {
     /// Builds the connection from either the forward or the reverse conntrack entry.
-    fn new(key: &FlowKey, flow: &Flow) -> Self {
+    fn new(key: &FlowKey, flow: &Flow, addresses: &Addresses) -> Self {
         let (mut client_side, mut server_side) =
             ((key.vni, key.tuple), (flow.partner_vni, flow.rewrite.reversed()));
         if flow.direction == Direction::Reverse as u8 {
             (client_side, server_side) = (server_side, client_side);
         }
         let (vni, sent) = if flow.kind == Kind::Published as u8 { server_side } else { client_side };
-        Self { vni, local: super::source(&sent), remote: super::destination(&sent) }
-    }
-
-    /// Returns the VNI and address of the task that has the socket.
-    fn owner(&self) -> (Vni, Ipv4Addr) {
-        (self.vni, if self.vni == PROXY_VNI { PROXY_ADDRESS.into() } else { *self.local.ip() })
+        let owner = (vni, if vni == PROXY_VNI { PROXY_ADDRESS } else { sent.src }.into());
+        Self { owner, local: addresses.source(&sent), remote: addresses.destination(&sent) }
     }
 
     fn state(&self, socket: &Socket) -> io::Result<SocketState> {
@@ -158,7 +169,7 @@ impl Connection {
 
     /// Looks up the socket that would receive a segment of this connection.
     fn look_up(&self, socket: &Socket, extensions: ExtensionFlags) -> io::Result<Option<Box<InetResponse>>> {
-        socket.send_to(&self.request(extensions), &SocketAddr::new(0, 0), 0)?;
+        socket.send_to(&self.request(extensions), &netlink_sys::SocketAddr::new(0, 0), 0)?;
         let (response, _) = socket.recv_from_full()?;
         let response = NetlinkMessage::deserialize(&response)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
@@ -172,13 +183,13 @@ impl Connection {
         let socket_id = SocketId {
             source_port: self.local.port(),
             destination_port: self.remote.port(),
-            source_address: (*self.local.ip()).into(),
-            destination_address: (*self.remote.ip()).into(),
+            source_address: self.local.ip(),
+            destination_address: self.remote.ip(),
             interface_id: 0,
             cookie: [0xff; 8],
         };
         let inet_request = InetRequest {
-            family: AF_INET,
+            family: if self.local.is_ipv6() { AF_INET6 } else { AF_INET },
             protocol: IPPROTO_TCP,
             extensions,
             states: StateFlags::all(),
@@ -226,23 +237,30 @@ mod tests {
                 ..flow
             };
             let key = FlowKey::new(1, original, TCP);
-            let expected = Connection { vni, local: local.parse().unwrap(), remote: remote.parse().unwrap() };
-            assert_eq!(Connection::new(&key, &forward), expected);
-            assert_eq!(Connection::new(&forward.partner(TCP), &reverse), expected);
+            let local: std::net::SocketAddrV4 = local.parse().unwrap();
+            let expected = Connection {
+                owner: (vni, *local.ip()),
+                local: local.into(),
+                remote: remote.parse().unwrap(),
+            };
+            assert_eq!(Connection::new(&key, &forward, &Addresses::default()), expected);
+            assert_eq!(Connection::new(&forward.partner(TCP), &reverse, &Addresses::default()), expected);
         }
     }
 
     #[test]
     fn tcp_connection_is_considered_alive_until_it_is_fully_closed() {
-        let v4 = |address| match address {
-            std::net::SocketAddr::V4(address) => address,
-            std::net::SocketAddr::V6(_) => unreachable!("bound to IPv4"),
-        };
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        follow_connection("127.0.0.1:0", "192.0.2.1:1");
+        follow_connection("[::1]:0", "[2001:db8::1]:1");
+    }
+
+    fn follow_connection(server: &str, foreign: &str) {
+        let listener = TcpListener::bind(server).unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (served, _) = listener.accept().unwrap();
-        let local = v4(client.local_addr().unwrap());
-        let connection = Connection { vni: 1, local, remote: v4(client.peer_addr().unwrap()) };
+        let local = client.local_addr().unwrap();
+        let connection =
+            Connection { owner: (1, Ipv4Addr::LOCALHOST), local, remote: client.peer_addr().unwrap() };
         let socket = Socket::new(NETLINK_SOCK_DIAG).unwrap();
         let is_alive = || connection.state(&socket).unwrap() == SocketState::Open;
         assert!(is_alive());
@@ -253,10 +271,10 @@ mod tests {
         drop(served);
         drop(client);
         assert!(!is_alive(), "socket should be closed or in TIME-WAIT");
-        let listening = Connection { vni: 1, local: v4(listener.local_addr().unwrap()), remote: local };
+        let listening = Connection { local: listener.local_addr().unwrap(), remote: local, ..connection };
         assert_eq!(listening.state(&socket).unwrap(), SocketState::Closed);
         assert_eq!(listening.statistics(&socket), None);
-        let forwarded = Connection { local: "192.0.2.1:1".parse().unwrap(), ..listening };
+        let forwarded = Connection { local: foreign.parse().unwrap(), ..listening };
         assert_eq!(forwarded.state(&socket).unwrap(), SocketState::Absent);
     }
 }

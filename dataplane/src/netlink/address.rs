@@ -1,7 +1,7 @@
 //! Netlink operations on IP addresses and neighbour entries.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use futures_util::TryStreamExt;
 use ipnet::IpNet;
@@ -10,13 +10,13 @@ use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, Addres
 use super::{Mac, Netlink, NetlinkError};
 
 impl Netlink {
-    /// Adds an address to a link. Succeeds if the link already has the address.
+    /// Adds an address to a link. Succeeds if the link already has the address. An IPv6 address is usable at once,
+    /// without duplicate address detection.
     pub async fn add_address(&self, link: &str, address: IpNet) -> Result<(), NetlinkError> {
         let index = self.link(link).await?.index;
-        self.handle
-            .address()
-            .add(index, address.addr(), address.prefix_len())
-            .replace()
+        let mut request = self.handle.address().add(index, address.addr(), address.prefix_len()).replace();
+        request.message_mut().header.flags.set(AddressHeaderFlags::Nodad, address.addr().is_ipv6());
+        request
             .execute()
             .await
             .map_err(|error| NetlinkError::new(format!("add address {address} to {link}"), error))
@@ -45,6 +45,28 @@ impl Netlink {
         let all = self.list_addresses().await?;
         let unstable = all.iter().filter(|message| message.header.flags.intersects(flags));
         Ok(unstable.filter_map(read_address).map(|net| net.addr()).filter(IpAddr::is_ipv6).collect())
+    }
+
+    /// Returns the IPv6 addresses at which other machines can reach the link `index` for a long time. Deprecated
+    /// addresses come last, and unique local addresses after the other preferred ones.
+    pub async fn reachable_ipv6_addresses(&self, index: u32) -> Result<Vec<Ipv6Addr>, NetlinkError> {
+        let transient = AddressHeaderFlags::Secondary | AddressHeaderFlags::Tentative;
+        let mut found = Vec::new();
+        for message in self.list_addresses().await? {
+            let flags = message.header.flags;
+            if let Some(IpAddr::V6(address)) = read_address(&message).map(|net| net.addr())
+                && message.header.index == index
+                && !(flags.intersects(transient) || address.is_loopback() || address.is_unicast_link_local())
+            {
+                found.push((
+                    flags.contains(AddressHeaderFlags::Deprecated),
+                    address.is_unique_local(),
+                    address,
+                ));
+            }
+        }
+        found.sort_unstable();
+        Ok(found.into_iter().map(|(_, _, address)| address).collect())
     }
 
     async fn list_addresses(&self) -> Result<Vec<AddressMessage>, NetlinkError> {

@@ -14,7 +14,7 @@ use crate::netns::Netns;
 /// A link or address change in a network namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NetEvent {
-    /// An IPv4 address was added to or removed from the link with this index.
+    /// An address was added, changed or removed on the link with this index.
     Addresses(u32),
     /// The link with this name was created or changed.
     Link(String),
@@ -33,7 +33,11 @@ impl NetEvents {
         let runtime = tokio::runtime::Handle::current();
         let made = netns.run(|| {
             let _reactor = runtime.enter();
-            rtnetlink::new_multicast_connection(&[MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr])
+            rtnetlink::new_multicast_connection(&[
+                MulticastGroup::Link,
+                MulticastGroup::Ipv4Ifaddr,
+                MulticastGroup::Ipv6Ifaddr,
+            ])
         })?;
         let (connection, handle, messages) =
             made.map_err(|source| NetlinkError::Socket { netns: netns.name().to_owned(), source })?;

@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures_util::TryStreamExt;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
@@ -76,15 +77,29 @@ impl Netlink {
             .map_err(|error| NetlinkError::new(format!("add route {address} dev {link} src {source}"), error))
     }
 
+    /// Does the work of [`Self::set_priority_route`] for IPv6, without a preferred source address.
+    pub async fn set_ipv6_priority_route(&self, address: Ipv6Addr, link: &str) -> Result<(), NetlinkError> {
+        let route = Route::on_link(IpAddr::V6(address).into(), link);
+        let mut message = self.message(&route).await?;
+        message.attributes.push(RouteAttribute::Table(LOCAL_TABLE));
+        let added = self.handle.route().add(message).replace().execute().await;
+        added.map_err(|error| NetlinkError::new(format!("add {route}"), error))
+    }
+
     /// Sends all packets with the address `source` along `route`, whatever the main table says. A namespace can have
-    /// one such route.
-    pub async fn set_source_route(&self, source: Ipv4Addr, route: &Route) -> Result<(), NetlinkError> {
+    /// one such route for each IP version.
+    pub async fn set_source_route(&self, source: IpAddr, route: &Route) -> Result<(), NetlinkError> {
         let failed = |error| NetlinkError::new(format!("add {route} for packets from {source}"), error);
         let mut message = self.message(route).await?;
         message.header.table = SOURCE_TABLE;
         self.handle.route().add(message).replace().execute().await.map_err(failed)?;
-        let rule = self.handle.rule().add().v4().source_prefix(source, 32).table_id(SOURCE_TABLE.into());
-        rule.action(RuleAction::ToTable).replace().execute().await.map_err(failed)
+        let rule =
+            self.handle.rule().add().table_id(SOURCE_TABLE.into()).action(RuleAction::ToTable).replace();
+        match source {
+            IpAddr::V4(source) => rule.v4().source_prefix(source, 32).execute().await,
+            IpAddr::V6(source) => rule.v6().source_prefix(source, 128).execute().await,
+        }
+        .map_err(failed)
     }
 
     /// Deletes a route. Returns `false` if the route did not exist. Fails if the route's interface does not exist.
@@ -99,8 +114,17 @@ impl Netlink {
 
     /// Returns the IPv4 routes in the main table.
     pub async fn routes(&self) -> Result<Vec<Route>, NetlinkError> {
+        self.main_routes(RouteMessageBuilder::<Ipv4Addr>::new().build()).await
+    }
+
+    /// Returns the IPv6 routes in the main table.
+    pub async fn ipv6_routes(&self) -> Result<Vec<Route>, NetlinkError> {
+        self.main_routes(RouteMessageBuilder::<Ipv6Addr>::new().build()).await
+    }
+
+    async fn main_routes(&self, request: RouteMessage) -> Result<Vec<Route>, NetlinkError> {
         let links = self.links().await?;
-        let messages = self.list_routes(RouteMessageBuilder::<Ipv4Addr>::new()).await?;
+        let messages = self.list_routes(request).await?;
         let name = |index| links.iter().find(|link| link.index == index).map(|link| link.name.clone());
         Ok(messages.iter().filter_map(|message| read_route(message, &name)).collect())
     }
@@ -109,17 +133,15 @@ impl Netlink {
     pub async fn local_routes(&self) -> Result<Vec<(Ipv4Net, u32)>, NetlinkError> {
         let filter = RouteMessageBuilder::<Ipv4Addr>::new().table_id(LOCAL_TABLE).kind(RouteType::Local);
         // Let the kernel filter the routes, because a router can have a million others.
-        let messages =
-            Self::connect(&self.netns, true)?.list_routes(filter.protocol(RouteProtocol::Unspec)).await?;
+        let messages = Self::connect(&self.netns, true)?
+            .list_routes(filter.protocol(RouteProtocol::Unspec).build())
+            .await?;
         let added = messages.iter().filter(|message| message.header.protocol != RouteProtocol::Kernel);
         Ok(added.filter_map(read_local_route).collect())
     }
 
-    async fn list_routes(
-        &self,
-        request: RouteMessageBuilder<Ipv4Addr>,
-    ) -> Result<Vec<RouteMessage>, NetlinkError> {
-        let listed = self.handle.route().get(request.build()).execute().try_collect().await;
+    async fn list_routes(&self, request: RouteMessage) -> Result<Vec<RouteMessage>, NetlinkError> {
+        let listed = self.handle.route().get(request).execute().try_collect().await;
         listed.map_err(|error| NetlinkError::new("list routes".to_owned(), error))
     }
 
@@ -168,7 +190,9 @@ fn read_route(message: &RouteMessage, name: &impl Fn(u32) -> Option<String>) -> 
     if message.header.table != MAIN_TABLE {
         return None;
     }
-    let mut destination = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+    let is_ipv6 = message.header.address_family == AddressFamily::Inet6;
+    let mut destination =
+        if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { IpAddr::V4(Ipv4Addr::UNSPECIFIED) };
     let (mut gateway, mut link) = (None, None);
     for attribute in &message.attributes {
         match attribute {

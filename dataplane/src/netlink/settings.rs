@@ -1,4 +1,4 @@
-//! Netlink notifications about changes to IPv4 routes, routing rules and forwarding sysctls.
+//! Netlink notifications about changes to forwarding sysctls, and to IPv4 routes and routing rules.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -12,8 +12,12 @@ use super::NetlinkError;
 use crate::bpf::sys::watch_socket;
 use crate::netns::Netns;
 
-const GROUPS: [MulticastGroup; 3] =
-    [MulticastGroup::Ipv4Route, MulticastGroup::Ipv4Rule, MulticastGroup::Ipv4Netconf];
+const GROUPS: [MulticastGroup; 4] = [
+    MulticastGroup::Ipv4Route,
+    MulticastGroup::Ipv4Rule,
+    MulticastGroup::Ipv4Netconf,
+    MulticastGroup::Ipv6Netconf,
+];
 
 /// A subscription that reports only that some setting has changed. It does not parse the notifications, because
 /// `netlink_packet_route` does not support `RTM_NEWNETCONF`.

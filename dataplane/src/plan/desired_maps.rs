@@ -1,15 +1,15 @@
 //! Computes the desired contents of the BPF maps from the desired state and the host's interfaces.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::Ipv4Net;
 use mesh_abi::balancing;
 use mesh_abi::balancing::{ENCRYPTED_ONLY, LOOPBACK_ONLY};
 use mesh_abi::net::{
-    BLOCK_METADATA, DRAINING, DnsClient, EGRESS, ENCRYPTED, Endpoint, HOST_TUNNELS, NodeAddress, NodeConfig,
-    OFF_LINK, PUBLISHED_ONLY, Peer, REFUSE_PLAINTEXT, REPLY_DIRECT, SHARED, TaskInterface, UNPROVEN,
-    XDP_TESTED,
+    BLOCK_METADATA, DRAINING, DnsClient, EGRESS, ENCRYPTED, Endpoint, HAS_IPV6, HOST_TUNNELS, NodeAddress,
+    NodeConfig, OFF_LINK, PUBLISHED_ONLY, Peer, REFUSE_PLAINTEXT, REPLY_DIRECT, SHARED, TRANSLATED,
+    TaskInterface, UNPROVEN, XDP_TESTED,
 };
 use mesh_abi::policy::peer_key;
 use mesh_abi::{Be16, Be32};
@@ -64,7 +64,9 @@ pub struct Uplink {
     pub mac: [u8; 6],
     pub mtu: u16,
     pub addresses: BTreeSet<Ipv4Addr>,
-    /// Subnets of the interface's addresses.
+    /// The IPv6 addresses that serve published ports. The first is the best source address for egress traffic.
+    pub ipv6_addresses: Vec<Ipv6Addr>,
+    /// Subnets of the interface's IPv4 addresses.
     pub subnets: BTreeSet<Ipv4Net>,
     /// Whether packets on the interface have no Ethernet header, as on a VPN interface.
     pub is_raw_ip: bool,
@@ -91,6 +93,8 @@ pub struct HostInterfaces {
     pub xdp_tested: Option<u32>,
     /// Whether the node has any IPsec policy.
     pub has_ipsec: bool,
+    /// Whether the kernel was built or booted without IPv6.
+    pub lacks_ipv6: bool,
     /// Overlay MTU for each peer whose path MTU is lower than the uplink's MTU.
     pub tunnel_mtus: BTreeMap<Ipv4Addr, u32>,
 }
@@ -202,6 +206,7 @@ impl DesiredMaps {
                 | if state.node.encryption == Encryption::Required { REFUSE_PLAINTEXT } else { 0 },
             data_path_port: Be16::new(state.node.data_path_port),
             reserved: 0,
+            ipv6: state.node.ipv6_settings(),
         };
         self.entries.insert(MapKey::Config, MapValue::Config(config));
         let device = interfaces.index(interface_names::ENCRYPTION);
@@ -234,13 +239,17 @@ impl DesiredMaps {
             let routed = interfaces.routed_addresses.iter().filter_map(|(address, index)| {
                 (*index == uplink.ifindex && interfaces.uplink_of(*address).is_none()).then_some(address)
             });
-            for address in uplink.addresses.iter().chain(routed) {
+            if let Some(source) = uplink.ipv6_addresses.first().filter(|_| state.node.ipv6.is_some()) {
+                self.entries.insert(MapKey::EgressSource6(uplink.ifindex), MapValue::EgressSource6(*source));
+            }
+            let handles = uplink.ipv6_addresses.iter().filter_map(|it| state.node.short_form((*it).into()));
+            for address in uplink.addresses.iter().chain(routed).copied().chain(handles) {
                 // Any address but the data path address can be a floating address. Behind NAT, even that address can
                 // be the number of a node at another site.
-                let is_shared = *address != data_path_addr || state.peers.contains(&(*address).into());
+                let is_shared = address != data_path_addr || state.peers.contains(&address.into());
                 let flags = if is_shared { SHARED } else { 0 };
                 let entry = NodeAddress { ifindex: uplink.ifindex, mac: uplink.mac, flags };
-                self.entries.insert(MapKey::NodeAddress(*address), MapValue::NodeAddress(entry));
+                self.entries.insert(MapKey::NodeAddress(address), MapValue::NodeAddress(entry));
             }
         }
     }
@@ -275,6 +284,9 @@ impl DesiredMaps {
                     return;
                 }
                 entry.policy = local.policy.as_ref().map_or(0, |policy| policy.id);
+                entry.flags |=
+                    state.ipv6_address(id).filter(|_| !interfaces.lacks_ipv6).map_or(0, |_| HAS_IPV6)
+                        | if local.is_translated && state.node.ipv6.is_some() { TRANSLATED } else { 0 };
                 let service = endpoint.service.as_ref().map_or(0, |name| services.number(name));
                 self.task_interface(&entry, service, local, network);
             }
@@ -300,7 +312,7 @@ impl DesiredMaps {
             dns_client: local.dns_client.map_or(Be32::ZERO, Be32::from),
             endpoint: endpoint.id,
             mtu: network.mtu.into(),
-            flags: if network.internal { 0 } else { EGRESS } | endpoint.flags & ENCRYPTED,
+            flags: if network.internal { 0 } else { EGRESS } | endpoint.flags & (ENCRYPTED | TRANSLATED),
             policy: endpoint.policy,
             service,
             reserved: 0,

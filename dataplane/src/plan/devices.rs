@@ -1,7 +1,7 @@
 //! Types that describe a node's interfaces and attached programs, and the operations that change them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::PathBuf;
 
 use aya::programs::TcAttachType;
@@ -133,6 +133,8 @@ pub struct EndpointDevice {
     pub mac: Option<Mac>,
     /// IP address of the task, with the network's prefix length.
     pub address: Option<IpNet>,
+    /// IPv6 address of the task. It comes with a default route, and only an interface with a `gateway` has one.
+    pub ipv6_address: Option<Ipv6Addr>,
     /// MTU of both ends of the veth pair.
     pub mtu: u16,
     /// Gateway of the default route, if that route uses this interface. In the observed state, this is also `None` if
@@ -159,7 +161,7 @@ pub struct DeviceState {
     pub overlay: Option<OverlayDevice>,
     /// Whether the DNS server's network namespace and its veth pair exist.
     pub dns: bool,
-    /// Whether the veth pair between the node and its tasks exists and is up.
+    /// Whether the veth pair between the node and its tasks exists, is up, and supports IPv6 if that is on.
     pub host: bool,
     /// Whether the TAP device for encrypted traffic exists and is up.
     pub encryption: bool,
@@ -278,6 +280,7 @@ fn endpoint_device(state: &DesiredState, id: EndpointId, endpoint: &Endpoint) ->
         inside: ifname.clone(),
         mac: Some(Mac(task_mac(id))),
         address: IpNet::new(endpoint.address, network.subnet.prefix_len()).ok(),
+        ipv6_address: state.ipv6_address(id),
         mtu: network.mtu,
         gateway: (*default_route && !network.internal).then_some(network.gateway),
         dns_route: dns_client.is_some(),

@@ -29,6 +29,7 @@ impl fmt::Display for MapKey {
             }
             Self::NodeAddress(address) => write!(f, "node-address {address}"),
             Self::EgressSource(ifindex) => write!(f, "egress-source {ifindex}"),
+            Self::EgressSource6(ifindex) => write!(f, "egress-source6 {ifindex}"),
             Self::DnsClient(address) => write!(f, "dns-client {address}"),
         }
     }
@@ -79,6 +80,7 @@ impl fmt::Display for MapValue {
             Self::Present => f.write_str("present"),
             Self::NodeAddress(at) => write!(f, "uplink {}", at.ifindex),
             Self::EgressSource(address) => write!(f, "{address}"),
+            Self::EgressSource6(address) => write!(f, "{address}"),
             Self::DnsClient(client) => write!(f, "interface {} address {:?}", client.ifindex, client.address),
         }
     }

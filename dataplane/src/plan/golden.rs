@@ -32,6 +32,7 @@ impl Model {
             addresses: BTreeSet::from([Ipv4Addr::new(192, 0, 2, 11)]),
             subnets: BTreeSet::from(["192.0.2.0/24".parse().unwrap()]),
             is_raw_ip: false,
+            ipv6_addresses: Vec::new(),
         };
         Self {
             devices: DeviceState::default(),
@@ -245,6 +246,7 @@ fn orphan_veths_are_deleted_before_creating_new_ones() {
         inside: String::new(),
         mac: None,
         address: None,
+        ipv6_address: None,
         mtu: 0,
         gateway: None,
         dns_route: false,

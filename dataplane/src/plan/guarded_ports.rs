@@ -4,7 +4,7 @@
 //! refuses too much instead of too little.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use mesh_abi::map::{GUARDED_BLOCK_LEN, GUARDED_PORTS_LEN, PEER_ADDRESSES_LEN};
 use mesh_policy::{Label, Policy};
@@ -58,11 +58,17 @@ pub fn broadened(ports: &[GuardedPort]) -> impl Iterator<Item = &str> {
 
 /// Returns the entries of the maps `PEER_ADDRESSES` and `GUARDED_PORTS`.
 pub(super) fn entries(state: &DesiredState) -> impl Iterator<Item = (MapKey, MapValue)> {
-    let reported = state.peer_addresses.iter().take(ADDRESSES_MAX);
-    reported.map(|it| (MapKey::PeerAddress(*it), MapValue::Present)).chain(port_entries(&state.guarded))
+    let short_form = |address| state.node.short_form(address);
+    let reported = state.peer_addresses.iter().copied().filter_map(short_form).take(ADDRESSES_MAX);
+    reported
+        .map(|it| (MapKey::PeerAddress(it), MapValue::Present))
+        .chain(port_entries(&state.guarded, short_form))
 }
 
-fn port_entries(ports: &[GuardedPort]) -> BTreeMap<MapKey, MapValue> {
+fn port_entries(
+    ports: &[GuardedPort],
+    short_form: impl Fn(IpAddr) -> Option<Ipv4Addr>,
+) -> BTreeMap<MapKey, MapValue> {
     let mut entries = BTreeMap::new();
     for (port, extent) in fit(ports).flat_map(|(ports, extent)| ports.iter().map(move |it| (it, extent))) {
         let key = |address| MapKey::GuardedPort(address, port.published.get(), port.protocol);
@@ -75,9 +81,13 @@ fn port_entries(ports: &[GuardedPort]) -> BTreeMap<MapKey, MapValue> {
         }
         let keys = match (extent, &port.addresses) {
             // A worker could report one of the two addresses that have a special meaning in the map.
-            (Extent::Exact, Some(all)) => {
-                all.iter().copied().filter(|it| !it.is_unspecified() && !it.is_broadcast()).map(key).collect()
-            }
+            (Extent::Exact, Some(all)) => all
+                .iter()
+                .copied()
+                .filter_map(&short_form)
+                .filter(|it| !it.is_unspecified() && !it.is_broadcast())
+                .map(key)
+                .collect(),
             (Extent::Exact | Extent::AllNodes, _) => vec![all_nodes],
             (Extent::Block, _) => vec![block],
         };
@@ -103,10 +113,14 @@ mod tests {
         let port = |number: u16| GuardedPort {
             published: number.try_into().unwrap(),
             protocol: Protocol::Tcp,
-            addresses: (addresses > 0).then(|| (1..=addresses).map(Ipv4Addr::from_bits).collect()),
+            addresses: (addresses > 0).then(|| (1..=addresses).map(|it| IpAddr::V4(it.into())).collect()),
             policy: Policy { id, service: format!("s{id}"), lists: lists.clone() },
         };
         ports.map(port).collect()
+    }
+
+    fn short_form(address: IpAddr) -> Option<Ipv4Addr> {
+        if let IpAddr::V4(address) = address { Some(address) } else { None }
     }
 
     /// Looks up a destination in the same order as the eBPF programs.
@@ -121,7 +135,7 @@ mod tests {
     fn full_map_broadens_largest_services_and_omits_no_port() {
         let services = [(1, 1000..=1999, 64), (2, 10_000..=65_535, 0), (3, 80..=80, 2)];
         let ports = services.map(|(id, ports, addresses)| service(id, ports, addresses, false)).concat();
-        let entries = port_entries(&ports);
+        let entries = port_entries(&ports, short_form);
         assert!(entries.len() <= GUARDED_PORTS_LEN as usize / 2);
         for port in &ports {
             assert_eq!(lookup(&entries, 2, port.published.get()), Some(&MapValue::Policy(port.policy.id)));
@@ -134,7 +148,7 @@ mod tests {
     fn audited_port_at_claimed_address_does_not_override_enforced_port() {
         for last in [80, 1000, 10_000] {
             let ports = [service(1, 80..=last, 10, false), service(2, 80..=80, 1, true)].concat();
-            assert_eq!(lookup(&port_entries(&ports), 1, 80), Some(&MapValue::Policy(1)));
+            assert_eq!(lookup(&port_entries(&ports, short_form), 1, 80), Some(&MapValue::Policy(1)));
         }
     }
 }

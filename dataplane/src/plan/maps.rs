@@ -4,7 +4,7 @@
 //! of the shared `BACKEND_SLICES` array.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use mesh_abi::kept::KeptAddress;
 use mesh_abi::map::ROUND_ROBIN_LEN;
@@ -14,7 +14,8 @@ use super::maglev;
 use super::slice_allocator::{Slice, SlicesFull};
 use crate::desired::{EndpointId, Protocol, Vni};
 
-/// Identifies a BPF map and a key in it. The variants are in the order in which the maps are written.
+/// Identifies a BPF map and a key in it. The variants are in the order in which the maps are written. The IPv6
+/// address of a node has its [short form](mesh_abi::ipv6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MapKey {
     /// The single entry that holds this node's settings.
@@ -46,6 +47,8 @@ pub enum MapKey {
     NodeAddress(Ipv4Addr),
     /// An uplink (external network interface) used for egress traffic, by interface index.
     EgressSource(u32),
+    /// The same for IPv6.
+    EgressSource6(u32),
     /// A DNS client, by the source address of its queries.
     DnsClient(Ipv4Addr),
 }
@@ -70,6 +73,7 @@ pub enum MapValue {
     NodeAddress(NodeAddress),
     /// Source address for egress traffic through an uplink.
     EgressSource(Ipv4Addr),
+    EgressSource6(Ipv6Addr),
     DnsClient(DnsClient),
 }
 

@@ -17,7 +17,7 @@ use crate::error::{ApplyErrors, DataplaneError};
 use crate::interface_names::LOOPBACK;
 use crate::netlink::Netlink;
 use crate::plan::HostInterfaces;
-use crate::uplinks;
+use crate::{devices, uplinks};
 
 impl Reconciler {
     /// Returns `state` without the uplinks that do not exist, so that the remaining uplinks keep working. A missing
@@ -59,6 +59,16 @@ impl Reconciler {
             return Ok(());
         }
         known.routed_addresses = found;
+        self.reconcile(None).await.map(drop)
+    }
+
+    /// Replaces `mesh-host` if a change of the host's forwarding sysctls has made it useless for IPv6.
+    pub async fn follow_ipv6_forwarding(&mut self) -> Result<(), ApplyErrors> {
+        let is_on = self.applied.borrow().state.as_ref().is_some_and(|state| state.node.ipv6.is_some());
+        if !is_on || self.cached_devices.is_none() || self.devices.host_supports_ipv6() {
+            return Ok(());
+        }
+        self.clear_cache();
         self.reconcile(None).await.map(drop)
     }
 
@@ -152,6 +162,7 @@ pub(super) async fn set_own_number(netlink: &Netlink, number: Option<IpAddr>) ->
 async fn read_uplinks(netlink: &Netlink, node: &LocalNode) -> Result<HostInterfaces, DataplaneError> {
     set_own_number(netlink, node.assigned_number.filter(|it| *it == node.data_path_addr)).await?;
     let mut interfaces = HostInterfaces {
+        lacks_ipv6: devices::lacks_ipv6(netlink.netns()),
         has_ipsec: netlink.has_ipsec_policies(),
         routed_addresses: uplinks::routed_addresses(netlink).await?,
         ..HostInterfaces::default()

@@ -5,7 +5,7 @@
 //! conntrack entry might be evicted. Such a flow selects its backend by hash, so that it reaches the same backend after
 //! an eviction.
 
-use crate::byte_order::Be32;
+use crate::budget::Owner;
 use crate::conntrack::SECOND;
 use crate::net::Frontend;
 
@@ -38,14 +38,13 @@ pub const AFFINITY_LIMIT: u64 = 3 * 3600 * SECOND;
 
 shared! {
     /// Key of [`crate::map::AFFINITIES`]: one client of one frontend.
-    pub struct AffinityKey: 12 {
+    pub struct AffinityKey: 16 {
         /// Number that identifies the service to which the frontend belongs ([`Frontend::service`]).
         pub service: u32,
         /// Index of the frontend's round-robin counter ([`Frontend::round_robin`]). Each frontend has its own counter,
         /// so the index identifies the frontend.
         pub frontend: u32,
-        /// IP address of the client.
-        pub client: Be32,
+        pub client: Owner,
     }
 
     /// Value of [`crate::map::AFFINITIES`]: the backend to which a client is bound.

@@ -5,13 +5,14 @@
 
 use crate::byte_order::Be32;
 use crate::conntrack::{Direction, Flow, FlowKey, Kind};
+use crate::ipv6::{Address, is_handle};
 
 shared! {
     /// A task or client that opens flows, or the group of all tasks or all clients.
     pub struct Owner: 8 {
-        /// 1 for clients of published ports, and 0 for tasks.
-        pub is_client: u32,
-        /// The client's address in host byte order, the task's endpoint ID, or 0 for the whole group.
+        /// 0 for tasks, 1 for IPv4 clients of published ports, or the first half of an IPv6 client's /64 prefix.
+        pub class: u32,
+        /// The task's endpoint ID, the IPv4 address or the second half of the prefix, in host byte order. It is 0 for a group.
         pub id: u32,
     }
 
@@ -43,12 +44,22 @@ impl Owner {
 
     #[inline(always)]
     pub const fn task(endpoint: u32) -> Self {
-        Self { is_client: 0, id: endpoint }
+        Self { class: 0, id: endpoint }
     }
 
     #[inline(always)]
     pub const fn client(address: Be32) -> Self {
-        Self { is_client: 1, id: address.get() }
+        Self { class: 1, id: address.get() }
+    }
+
+    /// Returns the client with this address. All addresses in a /64 are one client, because a host can choose any of them.
+    /// Behind NAT64, each IPv4 address is a client.
+    #[inline(always)]
+    pub const fn ipv6_client(address: &Address) -> Self {
+        match address.embedded() {
+            Some(embedded) => Self::client(embedded),
+            None => Self { class: address.words[0].get(), id: address.words[1].get() },
+        }
     }
 
     /// Returns the initiator of a flow, given either of its entries.
@@ -57,14 +68,15 @@ impl Owner {
         if !flow.is_outside(true) {
             return Self::task(flow.opener);
         }
-        Self::client(if flow.direction == Direction::Reverse as u8 { key.tuple.dst } else { key.tuple.src })
+        let client = if flow.direction == Direction::Reverse as u8 { key.tuple.dst } else { key.tuple.src };
+        if is_handle(client) { Self::ipv6_client(&flow.ends.outside) } else { Self::client(client) }
     }
 
     /// Returns [`Self::TASKS`] for a task and [`Self::CLIENTS`] for a client.
     #[inline(always)]
     #[must_use]
     pub const fn group(self) -> Self {
-        Self { id: 0, ..self }
+        Self { class: (self.class != 0) as u32, id: 0 }
     }
 }
 

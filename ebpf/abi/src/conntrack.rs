@@ -26,9 +26,10 @@
 //! side of this is in `dataplane/src/flow/gc.rs`.
 
 use crate::byte_order::{Be16, Be32};
+use crate::ipv6::{Address, Ends};
 
 shared! {
-    /// Source and destination addresses and ports of a packet.
+    /// Source and destination addresses and ports of a packet. An IPv6 address has its [short form](crate::ipv6).
     pub struct Tuple: 12 {
         pub src: Be32,
         pub dst: Be32,
@@ -54,7 +55,7 @@ shared! {
     }
 
     /// A conntrack entry, which describes one direction of a flow.
-    pub struct Flow: 72 {
+    pub struct Flow: 104 {
         /// The addresses and ports that packets in this direction of the flow have after NAT.
         pub rewrite: Tuple,
         /// VNI needed to look up the conntrack entry for the opposite direction of this flow.
@@ -104,6 +105,8 @@ shared! {
         pub next_reverse: u32,
         /// The [`ANSWERED_ACK`] bits of the last HTTP response, and the bits [`HAS_FAILED`] and [`IS_OPAQUE`].
         pub answered: u32,
+        /// The full addresses behind the handles of an IPv6 flow.
+        pub ends: Ends,
     }
 
     /// Exponentially decaying count of recently opened client flows ([`crate::map::REQUEST_RATE`]).
@@ -181,6 +184,10 @@ impl Flow {
             next_forward: 0,
             next_reverse: 0,
             answered: 0,
+            ends: Ends {
+                outside: Address { words: [Be32::ZERO; 4] },
+                node: Address { words: [Be32::ZERO; 4] },
+            },
         }
     }
 

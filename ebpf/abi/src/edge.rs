@@ -8,6 +8,7 @@
 //! the quota shares one edge. A port scan therefore cannot displace other edges.
 
 use crate::conntrack::FlowKey;
+use crate::ipv6::Address;
 
 /// Capacity of [`crate::map::EDGES`].
 pub const EDGES_LEN: u32 = 4096;
@@ -54,11 +55,13 @@ shared! {
     }
 
     /// Value of [`crate::map::EDGES`]. All counters only increase.
-    pub struct EdgeCounters: 1560 {
+    pub struct EdgeCounters: 1576 {
         /// The counters, indexed by [`Counter`].
         pub counts: [u64; COUNTERS],
         /// Number of HTTP responses by time to first byte, indexed by [`latency_bucket`].
         pub latency: [[u64; STEPS]; OCTAVES],
+        /// The full address of the target, if [`EdgeKey::target`] is a handle.
+        pub address: Address,
     }
 
     /// Value of [`crate::map::TASK_TRAFFIC`]: the traffic that one endpoint has received. All counters only increase.
@@ -90,7 +93,7 @@ pub enum Target {
     Workload = 1,
     /// The [`crate::net::Frontend::service`] of a VIP or published port that has rejected a packet.
     Frontend = 2,
-    /// An IPv4 address that belongs to no task, in host byte order.
+    /// An IPv4 address that belongs to no task, or an IPv6 [handle](crate::ipv6), in host byte order.
     Address = 3,
     /// The overflow edge, which combines all new destinations once the caller's [`Quota`] is exhausted. The key's
     /// target, port and protocol are 0.

@@ -8,6 +8,7 @@
 //! everything. `dataplane/src/policy.rs` writes the trie, and `ebpf/programs/src/policy.rs` evaluates it.
 
 use crate::byte_order::Be32;
+use crate::ipv6::{Address, Ends};
 
 /// The peer in a [`RuleKey`], as 64 bytes in memory order. `mesh_policy::Peer::key` defines the encoding.
 pub type PeerKey = [u64; 8];
@@ -16,6 +17,8 @@ pub type PeerKey = [u64; 8];
 pub const HEADER_BITS: u32 = 96;
 /// Number of bits in a [`PeerKey`].
 pub const PEER_BITS: u32 = 512;
+/// Number of bits that precede an address in a [`PeerKey`]. They hold the IP version, as a big-endian number.
+pub const VERSION_BITS: u32 = 32;
 /// Size in bytes of a [`RuleKey`] without `prefix_len`.
 pub const KEY_DATA_LEN: usize = 76;
 /// Maximum number of port ranges in a [`RuleEntry`]. During an update, an entry holds both the old and the new ranges.
@@ -102,12 +105,11 @@ shared! {
     }
 
     /// Key of [`crate::map::RESOLVED_ADDRESSES`].
-    pub struct ResolvedKey: 16 {
+    pub struct ResolvedKey: 24 {
         /// Policy ID of the service whose DNS query returned the address.
         pub policy: u64,
-        pub address: Be32,
-        /// Padding; always zero.
-        pub reserved: u32,
+        /// The address. An IPv4 address has its [mapped](Address::mapped) form.
+        pub address: Address,
     }
 
     /// Value of [`crate::map::RESOLVED_ADDRESSES`].
@@ -127,7 +129,7 @@ shared! {
     }
 
     /// The input of [`crate::program::POLICY_VERDICT`]: the first packet of a connection.
-    pub struct PolicyQuery: 88 {
+    pub struct PolicyQuery: 120 {
         /// ID of the local endpoint whose policy applies. This is the source for egress, and otherwise the target.
         pub endpoint: u32,
         /// Endpoint ID of the calling task, or 0 if the packet arrives through a published port or is egress traffic.
@@ -144,6 +146,8 @@ shared! {
         pub protocol: u16,
         /// Key of the calling service if the caller has no endpoint, and otherwise all zeros.
         pub service: PeerKey,
+        /// The full forms of `src` and `dst`, in this order, if they are handles.
+        pub ends: Ends,
     }
 }
 

@@ -9,6 +9,7 @@ use mesh_abi::net::EndpointKey;
 use mesh_abi::policy::PingKey;
 
 use crate::conntrack::tables::opening;
+use crate::ipv6;
 use crate::maps::{
     ALLOWANCES, ENDPOINTS, EXCESS_ENTRIES, FLOWS_OPENING, FRAGMENTS, PINGS, REQUEST_FLOWS, REQUEST_RATE,
     SHARES,
@@ -36,7 +37,7 @@ const WHOLE_PERIOD: u64 = u64::MAX;
 /// Takes one token from the bucket of `owner`. Returns `false` and reports the owner if the bucket is empty.
 #[inline(always)]
 pub fn take(table: Table, owner: Owner) -> bool {
-    let is_allowed = charge(table as u32, owner.is_client, owner.id, 1, WHOLE_PERIOD) != 0;
+    let is_allowed = charge(table as u32, owner.class, owner.id, 1, WHOLE_PERIOD) != 0;
     if !is_allowed {
         report(table, owner);
     }
@@ -60,7 +61,7 @@ pub fn admit<K: Copy>(table: Table, owner: Owner, key: &K) {
 #[inline(always)]
 fn is_excess(excess: &Shared<ExcessEntry>, table: Table, owner: Owner, entries: u64) -> bool {
     store!(excess, allowance = AllowanceKey { owner, table: table as u32 });
-    charge(table as u32, owner.is_client, owner.id, entries, WHOLE_PERIOD) == 0
+    charge(table as u32, owner.class, owner.id, entries, WHOLE_PERIOD) == 0
 }
 
 /// Charges the initiator of a new flow for the flow's entries in their LRU map. May evict excess entries.
@@ -101,7 +102,7 @@ pub fn renew_flow(key: &FlowKey, flow: &Shared<Flow>, idle: u64) {
     let is_connection = key.protocol == TCP && flow.get().state == State::Established as u8;
     if !is_connection && opening(flow.get().kind).get_ptr(key).is_some() {
         let owner = Owner::of(key, &flow.get());
-        charge(table_of(flow) as u32, owner.is_client, owner.id, 1, idle);
+        charge(table_of(flow) as u32, owner.class, owner.id, 1, idle);
     }
 }
 
@@ -123,14 +124,14 @@ pub fn refund_flow(key: &FlowKey, flow: &Shared<Flow>) {
 /// Records that `owner` has reached its limit. `dataplane/src/flow/allowances.rs` reads the record.
 #[inline(always)]
 pub fn report(table: Table, owner: Owner) {
-    report_owner(table as u32, owner.is_client, owner.id);
+    report_owner(table as u32, owner.class, owner.id);
 }
 
 /// Implements [`report`] as a BPF global function. Returns 0 on success.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn report_owner(table: u32, is_client: u32, id: u32) -> i32 {
-    let Some(allowance) = bucket(&AllowanceKey { owner: Owner { is_client, id }, table }) else { return 1 };
+extern "C" fn report_owner(table: u32, class: u32, id: u32) -> i32 {
+    let Some(allowance) = bucket(&AllowanceKey { owner: Owner { class, id }, table }) else { return 1 };
     store!(allowance, limited_at = now());
     0
 }
@@ -139,7 +140,7 @@ extern "C" fn report_owner(table: u32, is_client: u32, id: u32) -> i32 {
 #[inline(always)]
 pub fn sender(packet: &Header) -> Owner {
     if packet.vni == INGRESS_VNI {
-        return Owner::client(packet.src);
+        return ipv6::client(packet.src);
     }
     Owner::task(ENDPOINTS.lookup(EndpointKey { vni: packet.vni, address: packet.src }).map_or(0, |it| it.id))
 }
@@ -162,8 +163,8 @@ fn bucket(key: &AllowanceKey) -> Option<&'static Shared<Allowance>> {
 /// already empty, and 1 otherwise. This is a BPF global function, so the verifier checks it only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn charge(table: u32, is_client: u32, id: u32, entries: u64, duration: u64) -> i32 {
-    let key = AllowanceKey { owner: Owner { is_client, id }, table };
+extern "C" fn charge(table: u32, class: u32, id: u32, entries: u64, duration: u64) -> i32 {
+    let key = AllowanceKey { owner: Owner { class, id }, table };
     let Some(share) = SHARES.get(table) else { return 1 };
     let Some(cost) = (entries * duration.min(share.get().period)).checked_div(share.get().entries) else {
         return 1;
@@ -194,7 +195,7 @@ extern "C" fn find_slot(entry: *const Shared<ExcessEntry>) -> i32 {
             REPLACED => break,
             _ => {
                 let key = entry.get().allowance;
-                return i32::from(report_owner(key.table, key.owner.is_client, key.owner.id) == 0);
+                return i32::from(report_owner(key.table, key.owner.class, key.owner.id) == 0);
             }
         }
     }
@@ -253,7 +254,7 @@ fn evict(slot: &Shared<ExcessEntry>, attempt: u32, now: u64) -> u32 {
     let (map, key) =
         (if table == Table::Requests as u32 { &REQUEST_FLOWS } else { &FLOWS_OPENING }, key_of(slot));
     // The flow may have ended, and another owner's flow may have the same key by now.
-    let is_same = |flow: &&Shared<Flow>| Owner::of(key, &flow.get()).id == slot.get().allowance.owner.id;
+    let is_same = |flow: &&Shared<Flow>| Owner::of(key, &flow.get()) == slot.get().allowance.owner;
     let Some(flow) = map.lookup(key).filter(is_same) else { return REPLACED };
     let attempts = match flow.get().state {
         state if state == State::Closing as u8 => 0,

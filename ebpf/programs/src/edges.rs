@@ -11,6 +11,7 @@
 //! the flow's forward conntrack entry, so it does not depend on the flow having an entry in `METERS`.
 
 use aya_ebpf::bindings::{__sk_buff, BPF_NOEXIST};
+use mesh_abi::Be32;
 use mesh_abi::addressing::INGRESS_VNI;
 use mesh_abi::conntrack::{
     ANSWERED_ACK, Direction, FIN_FORWARD, FIN_REVERSE, Flow, FlowKey, HAS_FAILED, INBOUND, IS_HTTP,
@@ -22,6 +23,7 @@ use mesh_abi::edge::{
     OCTAVES, OUTSIDE, ObservedFlow, Quota, STEPS, Target, TaskCounter, TaskCounters, client_group,
     latency_bucket, outside_caller,
 };
+use mesh_abi::ipv6::Address;
 use mesh_abi::net::{EndpointKey, GATEWAY_ENDPOINTS, PublishedKey};
 
 use crate::conntrack::tables::find;
@@ -29,15 +31,17 @@ use crate::maps::{
     CONFIG, EDGE_METRICS, EDGE_QUOTAS, EDGES, ENDPOINTS, ENDPOINTS_BY_ID, PUBLISHED_PORTS, TASK_TRAFFIC, VIPS,
 };
 use crate::packet::skb::{Skb, microseconds};
-use crate::packet::{ACK, FIN, Header, Packet, PacketKind, RST, SYN};
-use crate::scratch;
+use crate::packet::{ACK, ETH_IPV6, FIN, Header, Packet, PacketKind, RST, SYN};
 use crate::shared::{Lookup, Shared, atomic_add, store};
+use crate::{ipv6, scratch};
 
-/// Offset of the TCP header. Tracked packets have no IP options.
+/// Offset of the TCP header in an IPv4 frame. Tracked packets have no IP options.
 const TCP_AT: usize = 34;
+/// Offset of the TCP header in an IPv6 frame without a fragment header.
+const IPV6_TCP_AT: u32 = 54;
 
 /// Initial counters of a new edge. This is a static because the value is too large for the BPF stack.
-static ZERO: EdgeCounters = EdgeCounters { counts: [0; COUNTERS], latency: [[0; STEPS]; OCTAVES] };
+static ZERO: EdgeCounters = EdgeCounters { counts: [0; COUNTERS], latency: [[0; STEPS]; OCTAVES], address: Address { words: [Be32::ZERO; 4] } };
 static NO_TRAFFIC: TaskCounters = TaskCounters { counts: [0; 3] };
 
 /// Counts a packet of a tracked flow on the slow path. Call this before the packet changes the flow's state.
@@ -72,7 +76,7 @@ extern "C" fn observe_packet(
     let observed = &scratch.observed;
     store!(observed, direction = 0);
     let is_counted = is_enabled()
-        && (key.protocol == UDP || (key.protocol == TCP && header.kind == PacketKind::Transport))
+        && (key.protocol == UDP || (key.protocol == TCP && header.kind == PacketKind::Transport && header.l4 <= IPV6_TCP_AT))
         && flow.get().kind != Kind::Remote as u8
         && flow.get().kind != Kind::ToProxy as u8
         && flow.get().kind != Kind::FromProxy as u8
@@ -228,7 +232,7 @@ extern "C" fn count_target_flags(
     if state == State::Opening as u32 && header.flags & RST != 0 {
         // Count a refusal only if the RST has the ACK flag, which shows that it answers a SYN. Skip an RST sent by
         // network policy, because the denying node has already counted it.
-        if header.flags & ACK != 0 && Skb(skb).load(TCP_AT as u32 + 14) != Some(DENIED_WINDOW.to_be_bytes()) {
+        if header.flags & ACK != 0 && Skb(skb).load(header.l4 + 14) != Some(DENIED_WINDOW.to_be_bytes()) {
             add_to_edge(observed, false, Counter::Refused, 1);
         }
         return 0;
@@ -297,7 +301,7 @@ extern "C" fn observe_payload(
     }
     let Some(counters) = counters(edge_of(observed), true) else { return 1 };
     let skb = Skb(skb);
-    let Some([s0, s1, s2, s3]) = skb.peek::<{ TCP_AT + 4 }, 4>() else { return 1 };
+    let Some([s0, s1, s2, s3]) = tcp_field::<{ TCP_AT + 4 }, 4>(skb) else { return 1 };
     let end = u32::from_be_bytes([s0, s1, s2, s3]).wrapping_add(length);
     let next = if is_forward { flow.get().next_forward } else { flow.get().next_reverse };
     let is_new = next == 0 || end.wrapping_sub(next).cast_signed() > 0;
@@ -321,6 +325,17 @@ extern "C" fn observe_payload(
     0
 }
 
+#[inline(always)]
+fn tcp_offset(skb: Skb) -> u32 {
+    if skb.ether_type() == ETH_IPV6.to_be() { IPV6_TCP_AT } else { TCP_AT as u32 }
+}
+
+/// Reads `N` bytes of the TCP header. `AT` is their offset in an IPv4 frame.
+#[inline(always)]
+fn tcp_field<const AT: usize, const N: usize>(skb: Skb) -> Option<[u8; N]> {
+    skb.peek_after::<AT, N>(tcp_offset(skb) as usize - TCP_AT)
+}
+
 /// Clears [`IS_OPAQUE`] on an HTTP/1 connection if this segment from the caller starts with a common method.
 ///
 /// A response that overlaps an upload sets the bit. The rest of the upload needs no reply, but the next request does.
@@ -329,8 +344,8 @@ fn resume_http(skb: Skb, flow: &Shared<Flow>) -> Option<()> {
     if flow.get().answered & (IS_HTTP | IS_OPAQUE) != IS_HTTP | IS_OPAQUE {
         return None;
     }
-    let [offset, _] = skb.peek::<{ TCP_AT + 12 }, 2>()?;
-    let start = u32::from_ne_bytes(skb.load(TCP_AT as u32 + u32::from(offset >> 4) * 4)?);
+    let [offset, _] = tcp_field::<{ TCP_AT + 12 }, 2>(skb)?;
+    let start = u32::from_ne_bytes(skb.load(tcp_offset(skb) + u32::from(offset >> 4) * 4)?);
     let is = |method: [u8; 4]| start == u32::from_ne_bytes(method);
     if is(*b"GET ") || is(*b"HEAD") || is(*b"POST") || is(*b"PUT ") || is(*b"PATC") || is(*b"DELE") {
         store!(flow, answered = flow.get().answered & !IS_OPAQUE);
@@ -340,15 +355,15 @@ fn resume_http(skb: Skb, flow: &Shared<Flow>) -> Option<()> {
 
 /// Counts an HTTP/1 response if this segment from the target starts with a status line. Does nothing unless the target
 /// has acknowledged new data since its previous response.
-#[inline(always)]
+#[inline(never)]
 fn count_response(skb: Skb, counters: &Shared<EdgeCounters>, flow: &Shared<Flow>) -> Option<()> {
-    let [a0, a1, a2, a3, offset, _] = skb.peek::<{ TCP_AT + 8 }, 6>()?;
+    let [a0, a1, a2, a3, offset, _] = tcp_field::<{ TCP_AT + 8 }, 6>(skb)?;
     let ack = u32::from_be_bytes([a0, a1, a2, a3]) & ANSWERED_ACK;
     if ack == flow.get().answered & ANSWERED_ACK {
         return None;
     }
     let Some([b'H', b'T', b'T', b'P', b'/', b'1', b'.', _, b' ', class @ b'1'..=b'5', _, last]) =
-        skb.load(TCP_AT as u32 + u32::from(offset >> 4) * 4)
+        skb.load(tcp_offset(skb) + u32::from(offset >> 4) * 4)
     else {
         store!(flow, answered = flow.get().answered | IS_OPAQUE);
         return None;
@@ -542,6 +557,12 @@ extern "C" fn create_edge(key: *const Shared<EdgeKey>, is_answered: u32) -> i32 
     let (key, zero) = unsafe { (&*created.as_ptr(), &*(&raw const ZERO).cast::<Shared<EdgeCounters>>()) };
     if EDGES.get_ptr(key).is_none() {
         let _ = EDGES.insert(key, zero, BPF_NOEXIST.into());
+    }
+    if key.kind == Target::Address as u32
+        && let Some(address) = ipv6::behind_handle(Be32::new(key.target as u32))
+        && let Some(counters) = EDGES.lookup(key)
+    {
+        store!(counters, address = *address);
     }
     0
 }

@@ -35,11 +35,13 @@ use mesh_abi::policy::{PolicyQuery, QUERY_OFFSET, UNKNOWN_ENDPOINT};
 use mesh_abi::{Be16, counter::Path, drop::DropReason, probe::CHECK_VNI};
 
 use crate::conntrack::{expiry, flow_cache, records};
+use crate::ipv6::Known;
 use crate::maps::PAUSED_UNTIL;
 use crate::packet::early_fragments;
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{Reject, Verdict, count_drop, count_number, finish};
 use crate::read_section::ReadSection;
+use crate::scratch::{self, Scratch};
 use crate::{dns, policy, ports, tunnel};
 
 /// Processes a packet and executes the verdict. The optional argument `$known` is a function that looks the packet up
@@ -194,10 +196,19 @@ pub fn fragment_replay(ctx: TcContext) -> i32 {
 #[classifier]
 pub fn policy_verdict(ctx: TcContext) -> i32 {
     let skb = Skb(ctx.skb.skb);
-    let Ok(query) = ctx.load::<PolicyQuery>(QUERY_OFFSET) else { return UNKNOWN_ENDPOINT.cast_signed() };
+    let Ok(Scratch { addresses, query, .. }) = scratch::get() else { return UNKNOWN_ENDPOINT.cast_signed() };
+    // SAFETY: only this program uses the query, which has no padding and is valid for any bit pattern.
+    if !skb.load_into(QUERY_OFFSET as u32, unsafe { &mut *query.as_ptr().cast::<[u8; size_of::<PolicyQuery>()]>() }) {
+        return UNKNOWN_ENDPOINT.cast_signed();
+    }
+    // SAFETY: nothing writes to the query any more.
+    let query = unsafe { &*query.as_ptr() };
+    addresses.source.set(Known { full: query.ends.outside, short: query.src });
+    addresses.node.set(Known { full: query.ends.node, short: query.dst });
+    addresses.destination.set(addresses.node.get());
     let tuple = Tuple { dst: query.dst, dport: Be16::new(query.port), ..Tuple::default() };
     let to_host = egress::is_to_host(skb, &FlowKey::new(0, tuple, query.protocol as u8));
-    policy::answer(&query, to_host).cast_signed()
+    policy::answer(query, to_host).cast_signed()
 }
 
 /// Deletes the idle flows that the frame lists. The daemon's garbage collector runs this program

@@ -30,6 +30,7 @@ mod conntrack;
 mod dns;
 mod edges;
 mod hooks;
+mod ipv6;
 mod lb;
 mod maps;
 mod packet;

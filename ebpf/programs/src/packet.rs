@@ -1,13 +1,15 @@
-//! Bounds-checked parsing of the Ethernet, IPv4 and transport headers. The submodules rewrite and send packets.
+//! Bounds-checked parsing of the Ethernet, IP and transport headers. The submodules rewrite and send packets.
 
 pub mod arp;
 pub mod buffer;
 pub mod early_fragments;
+pub mod ipv6;
 pub mod local_reply;
 pub mod nat;
 pub mod next_hop;
 pub mod skb;
 pub mod socket;
+pub mod translation;
 pub mod verdict;
 
 use core::ops::{Deref, DerefMut};
@@ -16,6 +18,7 @@ use aya_ebpf::bindings::__sk_buff;
 use mesh_abi::allowance::Table;
 use mesh_abi::conntrack::{FlowKey, FragmentKey, FragmentPorts, ICMP, TCP, Tuple, UDP};
 use mesh_abi::drop::DropReason;
+use mesh_abi::ipv6::is_handle;
 use mesh_abi::{Be16, Be32};
 
 use crate::allowances;
@@ -61,6 +64,15 @@ pub const FRAGMENTED: u16 = MORE_FRAGMENTS | FRAGMENT_OFFSET;
 pub const ECHO_REQUEST: u8 = 8;
 /// ICMP type of an echo reply.
 pub const ECHO_REPLY: u8 = 0;
+/// ICMP type: destination unreachable.
+const UNREACHABLE: u8 = 3;
+
+/// The IP version of a packet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Family {
+    V4,
+    V6,
+}
 
 /// A parsed Ethernet header.
 pub struct Frame {
@@ -108,7 +120,7 @@ pub enum PacketKind {
     Other,
 }
 
-/// An IPv4 packet: its buffer and its parsed header fields.
+/// An IP packet: its buffer and its parsed header fields.
 ///
 /// BPF global functions take the buffer and the header as separate arguments. The verifier would lose track of the
 /// `__sk_buff` pointer if it were passed inside a struct.
@@ -134,6 +146,8 @@ impl DerefMut for Packet<'_> {
 }
 
 /// Parsed header fields of a packet, and state collected while the packet is processed.
+///
+/// An IPv6 packet is described in the terms of IPv4. Its addresses have their short forms ([`crate::ipv6`]).
 #[repr(C)]
 pub struct Header {
     /// VNI of the packet's network.
@@ -177,6 +191,9 @@ pub struct Header {
     pub is_denied_reply: u8,
     /// Time to live from the IP header.
     pub ttl: u8,
+    family: Family,
+    /// Non-zero if a task has sent the packet as IPv4, and [`translation`] has turned it into IPv6.
+    pub is_translated: u8,
 }
 
 impl Header {
@@ -206,7 +223,14 @@ impl Header {
             cacheable: 0,
             is_denied_reply: 0,
             ttl: vni as u8,
+            family: Family::V4,
+            is_translated: 0,
         }
+    }
+
+    #[inline(always)]
+    pub fn is_ipv6(&self) -> bool {
+        self.family == Family::V6
     }
 
     /// Returns the length of the transport payload in bytes.
@@ -238,15 +262,36 @@ impl Header {
 }
 
 impl<'a> Packet<'a> {
-    /// Wraps a frame whose Ethernet type is IPv4, without parsing it.
+    /// Wraps a frame without parsing it.
     #[inline(always)]
     pub fn new(skb: Skb, header: &'a mut Header) -> Self {
         Self { skb, header }
     }
 
-    /// Parses the IP header, and fails if it is truncated or invalid. Call [`Packet::read_transport`] next.
+    /// Parses the IP header of a frame with this Ethernet type, and fails if it is truncated or invalid. Call
+    /// [`Packet::read_transport`] next.
+    #[inline(always)]
+    pub fn read_network(&mut self, ether_type: u16) -> Result<(), DropReason> {
+        match ether_type {
+            ETH_IPV4 => self.read_ip(),
+            ETH_IPV6 => ipv6::read(self),
+            _ => Err(DropReason::EtherType),
+        }
+    }
+
+    /// Does the work of [`Self::read_network`] for IPv4. Also fails if the packet could pass for an IPv6 packet.
     #[inline(always)]
     pub fn read_ip(&mut self) -> Result<(), DropReason> {
+        self.read_translatable_ip()?;
+        if is_handle(self.src) || is_handle(self.dst) {
+            (self.protocol, self.tuple.src) = (0, Be32::ZERO);
+            return Err(DropReason::Martian);
+        }
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn read_translatable_ip(&mut self) -> Result<(), DropReason> {
         let ip = self.skb.peek::<{ ETH_LEN as usize }, 20>().ok_or(DropReason::Runt)?;
         let header = u32::from(ip[0] & 0x0f) * 4;
         if ip[0] >> 4 != 4 || header < IP_LEN {
@@ -271,13 +316,25 @@ impl<'a> Packet<'a> {
     /// Returns whether the IP header has options.
     #[inline(always)]
     pub fn has_options(&self) -> bool {
-        self.l4 != ETH_LEN + IP_LEN
+        self.l4 != ETH_LEN + IP_LEN && !self.is_ipv6()
     }
 
     /// Returns whether the Don't Fragment bit is set.
     #[inline(always)]
     pub fn dont_fragment(&self) -> bool {
         self.fragment & DONT_FRAGMENT != 0
+    }
+
+    /// Makes an oversized fragment count as too big.
+    #[inline(always)]
+    pub fn forbid_fragmentation(&mut self) {
+        self.fragment |= DONT_FRAGMENT;
+    }
+
+    /// Returns the ICMP type that corresponds to the type `kind` in this packet.
+    #[inline(always)]
+    fn icmp_type(&self, kind: u8) -> u8 {
+        if self.is_ipv6() { ipv6::icmp_type(kind) } else { kind }
     }
 
     /// Returns whether the packet is an IP fragment, including a first fragment.
@@ -386,9 +443,10 @@ impl<'a> Packet<'a> {
             return Err(DropReason::BadTransport);
         }
         let [kind]: [u8; 1] = self.skb.load(self.l4).ok_or(DropReason::BadTransport)?;
-        match kind {
+        match self.icmp_type(kind) {
             _ if self.is_fragment() => {}
             ECHO_REQUEST => self.kind = PacketKind::EchoRequest,
+            UNREACHABLE if self.is_ipv6() => ipv6::read_error(self),
             // These ICMP types are errors: destination unreachable (3), time exceeded (11) and parameter problem (12).
             3 | 11 | 12 => self.read_error(),
             _ => {}
@@ -408,9 +466,12 @@ impl<'a> Packet<'a> {
 
     /// Parses the original packet that is embedded in an ICMP error message. If the original is not TCP, UDP or an ICMP
     /// echo request, the kind of the outer packet remains [`PacketKind::Other`].
-    #[inline(always)]
+    #[inline(never)]
     fn read_error(&mut self) {
-        let Some(inner) = self.skb.load::<28>(self.l4 + 8) else { return };
+        let mut inner = [0; 28];
+        if !self.skb.load_into(self.l4 + 8, &mut inner) {
+            return;
+        }
         let whole = u16::from_be_bytes([inner[6], inner[7]]) & FRAGMENT_OFFSET == 0;
         let protocol = inner[9];
         let ping = protocol == ICMP && inner[20] == ECHO_REQUEST;
@@ -423,6 +484,9 @@ impl<'a> Packet<'a> {
             sport: port(if ping { [inner[24], inner[25]] } else { [inner[20], inner[21]] }),
             dport: port(if ping { [0; 2] } else { [inner[22], inner[23]] }),
         };
+        if is_handle(about.src) || is_handle(about.dst) {
+            return;
+        }
         self.tuple = about.reversed();
         self.protocol = protocol;
         self.kind = PacketKind::IcmpError;
@@ -492,8 +556,8 @@ extern "C" fn read_echo(skb: *mut __sk_buff, header: *mut Header, expected: u32)
         return 0;
     }
     match packet.skb.load::<6>(packet.l4) {
-        Some([kind, ..]) if u32::from(kind) != expected => {}
-        Some([ECHO_REQUEST, .., high, low]) => {
+        Some([kind, ..]) if u32::from(packet.icmp_type(kind)) != expected => {}
+        Some([.., high, low]) if expected == u32::from(ECHO_REQUEST) => {
             packet.tuple.sport = port([high, low]);
             packet.kind = PacketKind::EchoRequest;
         }

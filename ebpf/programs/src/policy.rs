@@ -18,24 +18,25 @@ use mesh_abi::budget::Owner;
 use mesh_abi::conntrack::{ICMP, SECOND, TCP};
 use mesh_abi::drop::DropReason;
 use mesh_abi::egress::is_node_port;
+use mesh_abi::ipv6::{Address, is_handle};
 use mesh_abi::net::{Endpoint, UNPROVEN};
 use mesh_abi::policy::{
     AUDITED, CounterKey, DENIED, HEADER_BITS, KEY_DATA_LEN, MAX_NESTING, PEER_BITS, PeerKey, PingKey,
-    PolicyQuery, ResolvedKey, RuleEntry, RuleKey, SAME_SERVICE, Scope, UNKNOWN_ENDPOINT, UNRESTRICTED,
+    PolicyQuery, ResolvedKey, ResolvedNames, RuleEntry, RuleKey, SAME_SERVICE, Scope, UNKNOWN_ENDPOINT, UNRESTRICTED, VERSION_BITS,
 };
 use mesh_abi::record::Event;
 use mesh_abi::{Be16, Be32};
 
 use crate::conntrack::records::record_packet;
 use crate::maps::{
-    ENDPOINTS_BY_ID, NODE_ADDRESSES, PEERS, PINGS, POLICY_COUNTERS, POLICY_RULES, PROBED_PEERS,
+    ENDPOINTS_BY_ID, NODE_ADDRESSES, PEER_ADDRESSES, PEERS, PINGS, POLICY_COUNTERS, POLICY_RULES, PROBED_PEERS,
     RESOLVED_ADDRESSES,
 };
 use crate::packet::skb::now;
 use crate::packet::verdict::Reject;
 use crate::packet::{Header, Packet, PacketKind, RST};
 use crate::shared::{Lookup, Shared, atomic_add, store};
-use crate::{allowances, scratch};
+use crate::{allowances, ipv6, scratch};
 
 /// Time for which a task accepts ICMP messages from a task that it has pinged, in nanoseconds.
 const PING_TIMEOUT: u64 = 10 * SECOND;
@@ -275,7 +276,7 @@ fn egress_verdict(
     }
     // Skip the DNS name rules if the destination is a node or a link-local address. An allowed name must not grant
     // access to these addresses by resolving to them.
-    if to_host || address.get() >> 16 == 0xa9fe || PEERS.get_ptr(address).is_some() {
+    if to_host || is_sensitive(ipv6::restricted_as(address).raw()) != 0 {
         return verdict;
     }
     if rule >= SAME_SERVICE
@@ -283,8 +284,7 @@ fn egress_verdict(
     {
         return rule;
     }
-    let destination = ResolvedKey { policy, address, reserved: 0 };
-    let Some(resolved) = RESOLVED_ADDRESSES.lookup(destination) else { return verdict };
+    let Some(resolved) = resolved_names(policy, address) else { return verdict };
     store!(key, scope = Scope::Domains as u32);
     for name in &resolved.names {
         set_name(key, name);
@@ -294,6 +294,22 @@ fn egress_verdict(
         }
     }
     verdict
+}
+
+#[inline(never)]
+fn resolved_names(policy: u64, short: Be32) -> Option<&'static ResolvedNames> {
+    let address = ipv6::behind_handle(short).map_or(Address::mapped(short), |full| *full);
+    RESOLVED_ADDRESSES.lookup(&ResolvedKey { policy, address })
+}
+
+/// Returns 1 if the destination `address`, in network byte order, is another node or link-local. This is a BPF global
+/// function.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn is_sensitive(address: u32) -> u32 {
+    let address = Be32::from_raw(address);
+    let is_node = if is_handle(address) { PEER_ADDRESSES.get_ptr(&address).is_some() } else { PEERS.get_ptr(&address).is_some() };
+    u32::from(is_node || address.get() >> 16 == 0xa9fe)
 }
 
 /// Returns the verdict that the first packet of the connection in `query` would get, without counting the packet.
@@ -329,7 +345,7 @@ pub fn answer(query: &PolicyQuery, to_host: bool) -> u32 {
     }
 }
 
-/// Returns the verdict of the rules in `scope` for `peer`. The peer is an IPv4 address, except in
+/// Returns the verdict of the rules in `scope` for `peer`. The peer is an IPv4 address or a handle, except in
 /// [`Scope::DomainRules`], where it is a rule ID.
 #[inline(always)]
 fn number_verdict(
@@ -340,9 +356,20 @@ fn number_verdict(
     port: u16,
     protocol: u8,
 ) -> u32 {
-    store!(key, prefix_len = HEADER_BITS + 32, scope = scope as u32, policy = policy);
-    // SAFETY: the pointer comes from `key`, and no reference to the value inside `key` exists.
-    unsafe { (&raw mut (*key.as_ptr()).peer).cast::<u32>().write(peer.raw()) };
+    store!(key, prefix_len = HEADER_BITS + VERSION_BITS + 32, scope = scope as u32, policy = policy);
+    // SAFETY: the pointer comes from `key`, the peer has space for the version and an address, and no other reference to
+    // the value inside `key` exists.
+    let (version, address) = unsafe {
+        let words = (&raw mut (*key.as_ptr()).peer).cast::<Be32>();
+        (&mut *words, &mut *words.add(1).cast::<Address>())
+    };
+    if scope != Scope::DomainRules && is_handle(peer) {
+        let Some(full) = ipv6::widen(peer) else { return DENIED };
+        (*version, *address) = (Be32::new(6), *full);
+        store!(key, prefix_len = HEADER_BITS + VERSION_BITS + 128);
+    } else {
+        (*version, address.words[0]) = (Be32::new(4), peer);
+    }
     evaluate_rules(key, port.into(), protocol.into())
 }
 

@@ -8,10 +8,11 @@ use mesh_abi::conntrack::{TCP, UDP};
 use mesh_abi::map::port_bit;
 use mesh_abi::probe::PROBE_PORT;
 
+use crate::ipv6;
 use crate::maps::{EGRESS_PORTS, FOREIGN_PORTS, config};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, half_at};
-use crate::packet::{ETH_IPV4, FRAGMENTED};
+use crate::packet::{ETH_IPV4, ETH_IPV6, FRAGMENTED};
 use crate::shared::Shared;
 
 /// Returns whether the Ethernet type or the destination port proves that the frame is not cluster traffic.
@@ -26,7 +27,7 @@ pub fn is_foreign(skb: Skb) -> bool {
     // SAFETY: the bounds check above ensures that every read is within the packet. All offsets are even.
     let half = |at: usize| unsafe { half_at(data + at) };
     if half(12) != ETH_IPV4.to_be() {
-        return true;
+        return half(12) != ETH_IPV6.to_be() || is_foreign_ipv6(skb);
     }
     let (protocol, port) = ((half(22) >> 8) as u8, Be16::from_raw(half(36)));
     contains(&FOREIGN_PORTS, port)
@@ -34,6 +35,19 @@ pub fn is_foreign(skb: Skb) -> bool {
         && half(14) as u8 == 0x45
         && half(20) & FRAGMENTED.to_be() == 0
         && !contains(&EGRESS_PORTS, port)
+}
+
+#[inline(always)]
+fn is_foreign_ipv6(skb: Skb) -> bool {
+    let (data, end) = skb.linear();
+    if ipv6::settings().is_none() {
+        return true;
+    } else if data + 58 > end {
+        return false;
+    }
+    // SAFETY: the bounds check above ensures that both reads are within the packet. Both offsets are even.
+    let (protocol, port) = unsafe { (half_at(data + 20) as u8, Be16::from_raw(half_at(data + 56))) };
+    matches!(protocol, TCP | UDP) && contains(&FOREIGN_PORTS, port) && !contains(&EGRESS_PORTS, port)
 }
 
 /// Returns whether a datagram with these ports may be a tunnel packet, an encrypted packet, a probe or a probe's reply.

@@ -16,8 +16,10 @@ use mesh_abi::cache::FlowCacheKey;
 use mesh_abi::conntrack::{Flow, FlowKey};
 use mesh_abi::drop::DropReason;
 use mesh_abi::edge::{EdgeKey, ObservedFlow};
-use mesh_abi::policy::RuleKey;
+use mesh_abi::policy::{PolicyQuery, RuleKey};
 
+use crate::ipv6::Addresses;
+use crate::packet::local_reply::IPV6_QUOTE;
 use crate::packet::{Header, Packet};
 use crate::shared::Shared;
 
@@ -41,6 +43,12 @@ pub struct Scratch {
     pub edge: Shared<EdgeKey>,
     /// Entry for which [`crate::allowances`] is looking for a slot.
     pub excess: Shared<ExcessEntry>,
+    /// The full addresses of an IPv6 packet.
+    pub addresses: Addresses,
+    /// The start of the packet that a new ICMPv6 error quotes.
+    pub quote: Shared<[u8; IPV6_QUOTE]>,
+    /// The input of `policy_verdict`.
+    pub query: Shared<PolicyQuery>,
     header: UnsafeCell<Header>,
     key: UnsafeCell<FlowKey>,
 }

@@ -1,6 +1,6 @@
 //! VXLAN (RFC 7348) encapsulation and decapsulation in eBPF.
 //!
-//! Packets that this module cannot handle go through the kernel's VXLAN device, with the same result.
+//! Packets that this module cannot handle, such as those that carry IPv6, go through the kernel's VXLAN device, with the same result.
 
 pub mod encryption;
 pub mod numbers;
@@ -110,6 +110,9 @@ pub fn inner_fields(skb: impl Buffer, config: &NodeConfig) -> Option<(u16, u16)>
     // SAFETY: the length check above keeps every read inside the packet. All offsets are even, so the 16-bit reads are
     // aligned.
     let half = |at: usize| unsafe { half_at(data + at) };
+    if half(12) != ETH_IPV4.to_be() {
+        return None;
+    }
     let ecn = half(14).to_be() & 3;
     let addresses = u32::from(half(26) ^ half(30)) << 16 | u32::from(half(28) ^ half(32));
     // Derive the outer UDP source port from a hash of the inner addresses and ports. Leave out the ports for IP

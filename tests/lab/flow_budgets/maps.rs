@@ -36,7 +36,11 @@ impl Site<'_> {
         lab.wait_converged();
         lab.wait("the client to be served", || lab.client(|| whoami(to(SINK))).ok());
         lab.client(|| datagrams(flooder, to(SINK + 1), 1024..20_000));
-        let sticky = self.keys::<AffinityKey, Affinity>(map::AFFINITIES).iter().map(|it| it.client).collect();
+        let sticky = self
+            .keys::<AffinityKey, Affinity>(map::AFFINITIES)
+            .iter()
+            .map(|it| Be32::new(it.client.id))
+            .collect();
         let routed = self.keys::<ClientKey, u8>(map::ROUTED_CLIENTS).iter().map(|it| it.client).collect();
         for clients in [sticky, routed] as [Vec<Be32>; 2] {
             let count = |client: Ipv4Addr| clients.iter().filter(|it| **it == client.into()).count();

@@ -18,7 +18,7 @@ use super::widgets::{
     self, Query, age, badge, bytes, edge_query, empty, meter, optional, table, text, tile, update_state,
     value,
 };
-use crate::summary::{self, Health, Summary, duration, outcomes, percent, request_cells};
+use crate::summary::{self, Health, Summary, duration, host_port, outcomes, percent, request_cells};
 use crate::{Daemon, filters};
 
 /// Maximum number of tasks, backends or log lines in a panel. The flow table shows a third as many rows.
@@ -300,7 +300,7 @@ async fn explain_arguments(daemon: &Daemon, edge: &MapEdge) -> Result<Option<(St
     };
     Ok(Some((
         source.to_owned(),
-        format!("{host}:{port}{}", if edge.protocol == "udp" { "/udp" } else { "" }),
+        format!("{}{}", host_port(host, port), if edge.protocol == "udp" { "/udp" } else { "" }),
     )))
 }
 

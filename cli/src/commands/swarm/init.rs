@@ -2,6 +2,7 @@
 
 use clap::Args;
 use mesh_api::engine::swarm::{InitRequest, SwarmSpec};
+use mesh_api::label::IPV6;
 use mesh_api::mesh::NewCluster;
 
 use super::join_token::join_command;
@@ -15,7 +16,7 @@ use crate::output::text::plural;
 /// Arguments of `meshctl swarm init`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  meshctl swarm init\n  meshctl swarm init --advertise-addr 192.0.2.11 --default-addr-pool 10.64.0.0/12\n  meshctl swarm init --gateway-subnet 172.29.0.0/18\n  meshctl swarm init --autolock --cert-expiry 720h\n  meshctl swarm init --encryption on\n  meshctl swarm init --force-new-cluster --dry-run"
+    after_help = "Examples:\n  meshctl swarm init\n  meshctl swarm init --advertise-addr 192.0.2.11 --default-addr-pool 10.64.0.0/12\n  meshctl swarm init --gateway-subnet 172.29.0.0/18\n  meshctl swarm init --autolock --cert-expiry 720h\n  meshctl swarm init --encryption on --ipv6 on\n  meshctl swarm init --force-new-cluster --dry-run"
 )]
 pub struct InitArgs {
     #[arg(help = "Advertised address (format: <ip|interface>[:port])")]
@@ -67,8 +68,9 @@ pub async fn run(args: &InitArgs, client: &Client, output: &mut Output) -> Resul
     let node = client.init(&request).await?;
     output.line(&format!("Swarm initialized: current node ({node}) is now a manager."))?;
     if !args.force_new_cluster {
-        let status = client.swarm().await?.encryption;
-        output.line(&encryption::describe_choice(&status, args.settings.encryption.is_some()))?;
+        let swarm = client.swarm().await?;
+        output.line(&encryption::describe_choice(&swarm.encryption, args.settings.encryption.is_some()))?;
+        output.line(describe_ipv6(&swarm.spec, args.settings.ipv6.is_some()))?;
     }
     output.line("\nTo add a worker to this swarm, run the following command:\n")?;
     output.line(&format!("    {}", join_command(client, false).await?))?;
@@ -79,6 +81,19 @@ pub async fn run(args: &InitArgs, client: &Client, output: &mut Output) -> Resul
         unlock_key::show(client, output).await?;
     }
     Ok(())
+}
+
+fn describe_ipv6(spec: &SwarmSpec, is_requested: bool) -> &'static str {
+    match spec.labels.get(IPV6) {
+        Some(mode) if mode == "on" => {
+            "IPv6 is on: published ports are also open on every IPv6 address of the nodes."
+        }
+        _ if is_requested => "IPv6 is off, as requested.",
+        _ => {
+            "IPv6 is off, because a node with a private IPv4 address can have a public IPv6 address.\n\
+             To open published ports on IPv6 too, run 'meshctl swarm update --ipv6 on'."
+        }
+    }
 }
 
 fn request(args: &InitArgs) -> InitRequest {

@@ -37,6 +37,10 @@ pub struct SettingFlags {
     /// need this [default for a new swarm: on if the node's address is public or IPv6, otherwise off]
     #[arg(long, value_name = "MODE", value_parser = ["on", "off"])]
     pub encryption: Option<String>,
+    /// Serve published ports on the nodes' IPv6 addresses, and let tasks connect to IPv6 addresses. Published ports
+    /// bypass the nodes' firewalls [default for a new swarm: on if the node's address is public or IPv6, otherwise off]
+    #[arg(long, value_name = "MODE", value_parser = ["on", "off"])]
+    pub ipv6: Option<String>,
     /// Default network policy for service-to-service connections whose target has no mesh.allow label [default for a
     /// new swarm: allow]
     #[arg(long, value_name = "MODE", value_parser = ["allow", "audit", "deny"])]
@@ -138,6 +142,7 @@ impl SettingFlags {
             .extend(self.policy.clone().map(|mode| (mesh_api::label::DEFAULT_POLICY.to_owned(), mode)));
         spec.labels
             .extend(self.encryption.clone().map(|mode| (mesh_api::label::ENCRYPTION.to_owned(), mode)));
+        spec.labels.extend(self.ipv6.clone().map(|mode| (mesh_api::label::IPV6.to_owned(), mode)));
         if let Some(reply) = self.ingress_reply {
             reply.apply(&mut spec.labels);
         }

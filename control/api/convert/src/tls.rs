@@ -86,6 +86,7 @@ mod tests {
             next_endpoint: 1,
             version: 1,
             next_vni: 4096,
+            ipv6_seed: [0; 24],
             users: None,
             https: None,
             monitoring: mesh_core::object::Monitoring::default(),

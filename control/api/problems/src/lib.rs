@@ -58,6 +58,8 @@ pub struct NodeReport {
     pub has_probed: bool,
     pub edges: Vec<EdgeOutcomes>,
     pub lacks_restic: bool,
+    /// The services and target ports at which a local task refuses IPv6 clients, because it listens only on IPv4.
+    pub ipv4_only: BTreeSet<(String, u16)>,
 }
 
 /// Returns one problem for each cause, the most severe first. [`incidents::Tracker::date`] adds the start times.
@@ -70,6 +72,7 @@ pub fn list(facts: &Facts) -> Vec<Problem> {
     for service in services::visible(&facts.store) {
         findings.extend(services::find(&facts.store, service, facts.now));
     }
+    findings.extend(services::ipv4_only(facts));
     edges::find(facts, &mut findings);
     findings.extend(facts.observed.iter().cloned().map(finding::Finding::from));
     finding::group(findings)

@@ -189,9 +189,11 @@ fn unguarded_nat(store: &Store, node: &Node) -> Option<Problem> {
     Some(Problem::new(Kind::Exposure, Advice, cause, restrict(&service.spec.name)))
 }
 
-/// Returns advice if `node` advertises a public address and a service publishes a port to all clients.
+/// Returns advice if `node` has a public address at which a service publishes a port to all clients.
 fn open_to_internet(store: &Store, node: &Node) -> Option<Problem> {
-    let address = Some(node.status.addr).filter(|address| is_public(*address))?;
+    let has_ipv6 = store.cluster().is_some_and(|it| it.spec.labels.parsed().ipv6);
+    let ipv6 = node.description.engine.ipv6_addresses.iter().filter(|_| has_ipv6).map(|it| (*it).into());
+    let address = [node.status.addr].into_iter().chain(ipv6).find(|address| is_public(*address))?;
     let service = store.services().find(|service| {
         let (labels, mut ports) = (service.spec.labels.parsed(), service.endpoint.ports.iter());
         (labels.audit || labels.rules(Label::Clients).is_none())

@@ -1,17 +1,24 @@
 //! Finds the problems of services, their updates and jobs.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use mesh_api::status::Severity::{Advice, Critical, Warning};
 use mesh_api::status::{Problem, ProblemKind as Kind, Severity, Subject, SubjectKind};
 use mesh_convert::service_status::counts;
 use mesh_core::Obstacle;
+use mesh_core::label::TRANSLATE_IPV6;
 use mesh_core::object::{CanaryStage, ScheduleStatus, Service, TaskCause, UpdateState};
 use mesh_core::rollout::{Completion, Failure, Observer, State};
 use mesh_core::spec::ServiceMode;
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
 
+use crate::Facts;
 use crate::finding::Finding;
 use crate::replicas::{self, Fault, Replica};
+
+/// Maximum number of ports that one finding lists.
+const PORTS_MAX: usize = 8;
 
 /// Returns the services, except those that only connect a standalone container to networks.
 pub fn visible(store: &Store) -> impl Iterator<Item = &Service> {
@@ -39,6 +46,22 @@ pub fn find(store: &Store, service: &Service, now: Timestamp) -> Vec<Finding> {
         found.extend(check.routes());
     }
     found
+}
+
+/// Returns a finding for each service that has a published port at which a task listens only on IPv4.
+pub fn ipv4_only(facts: &Facts) -> Vec<Finding> {
+    let mut ports = BTreeMap::<_, BTreeSet<_>>::new();
+    for (service, port) in facts.reports.values().flatten().flat_map(|report| &report.ipv4_only) {
+        ports.entry(service).or_default().insert(port);
+    }
+    let finding = |(name, ports): (&String, BTreeSet<&u16>)| {
+        let service = facts.store.service_by_name(name)?;
+        let ports = Vec::from_iter(ports.iter().take(PORTS_MAX).map(ToString::to_string)).join(", ");
+        let cause = format!("listens only on IPv4 at port {ports}, so IPv6 clients are refused");
+        let next = format!("make the program listen on [::], or add the service label {TRANSLATE_IPV6}=on");
+        Some(Finding::from(Problem::new(Kind::Ipv6, Advice, cause, next).of(subject(service))))
+    };
+    ports.into_iter().filter_map(finding).collect()
 }
 
 struct Check<'a> {

@@ -36,6 +36,9 @@ pub struct Vip {
     /// reachable on every address of the node's uplinks.
     #[serde(skip_serializing_if = "blank")]
     pub address: String,
+    /// The node's IPv6 addresses at which a published port is open.
+    #[serde(rename = "IPv6Addresses", skip_serializing_if = "blank")]
+    pub ipv6_addresses: Vec<String>,
     /// The published port, or 0 for a VIP.
     #[serde(skip_serializing_if = "blank")]
     pub published_port: u16,

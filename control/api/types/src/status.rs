@@ -167,6 +167,7 @@ pub enum ProblemKind {
     Webhook,
     Heartbeat,
     Exposure,
+    Ipv6,
     Upgrade,
     NodeLoss,
     /// A kind of a newer daemon.

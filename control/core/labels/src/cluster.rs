@@ -81,6 +81,15 @@ crate::labels!(ClusterValues for Cluster including gateway: crate::GatewayValues
         if_invalid: IngressReply::Through => "`through`",
     }
 
+    /// Serves published ports on the nodes' IPv6 addresses, and lets tasks connect to IPv6 addresses. `--ipv6` sets this
+    /// label, and an update that omits it keeps it.
+    IPV6 = "mesh.ipv6" => ipv6: bool {
+        since: 4,
+        parse: Value::switch => "`on`, `off`",
+        default: false => "`off`, but `swarm init` sets `on` for a public address or an IPv6 data path",
+        if_invalid: false => "`off`",
+    }
+
     /// Sets how long a node may be unresponsive before its tasks are replaced. `--replace-after` sets this label.
     REPLACE_AFTER = "mesh.replace-after" => replace_after: Duration {
         since: 4,

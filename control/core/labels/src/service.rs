@@ -251,6 +251,15 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
         if_invalid: [false, true].map(|udp| Ports { first: 1, last: u16::MAX, udp }).into() => "all ports",
     }
 
+    /// Translates the connections of IPv6 clients to IPv4, for a server that listens only on 0.0.0.0. The server sees an
+    /// address in 252.0.0.0/6 instead of the client's.
+    TRANSLATE_IPV6 = "mesh.translate-ipv6" => translates_ipv6: bool {
+        since: 4,
+        parse: Value::switch => "`on`, `off`",
+        default: false => "`off`",
+        if_invalid: false => "`off`",
+    }
+
     /// Lists the services that may connect to this service, and on which ports. In a stack, a name without a leading
     /// `/` means a service of that stack. `--allow-from` sets this label.
     ALLOW = Label::Allow.key() => allow: Option<Rules> {

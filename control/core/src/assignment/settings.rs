@@ -35,6 +35,9 @@ pub struct ClusterSettings {
     /// The value of [`crate::label::READINESS_PORT`].
     #[n(6)]
     pub readiness_port: Option<u16>,
+    /// The cluster's [seed](crate::object::Cluster::ipv6_seed), or `None` if IPv6 is off.
+    #[cbor(n(7), with = "minicbor::bytes")]
+    pub ipv6: Option<[u8; 24]>,
 }
 
 impl Default for ClusterSettings {
@@ -48,6 +51,7 @@ impl Default for ClusterSettings {
             task_history_limit: cluster.task_history_limit,
             encryption: Stage::Off,
             readiness_port: None,
+            ipv6: None,
         }
     }
 }

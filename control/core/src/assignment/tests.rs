@@ -92,6 +92,7 @@ fn sample(bits: u8) -> AssignmentSet {
         spec_version: 1,
     };
     let service = ServiceView {
+        translates_ipv6: false,
         hold: Duration::ZERO,
         former_targets: crate::object::FormerTargets::default(),
         name: format!("web{bits}"),

@@ -1,5 +1,7 @@
 //! Commands that initialise the cluster and update its settings and version.
 
+use sha2::{Digest, Sha256};
+
 use super::node::{JoinNode, new_node};
 use super::{find, network, tunnel, validate};
 use crate::allocate::{choose_gateway_subnet, present_nodes};
@@ -7,7 +9,7 @@ use crate::encryption::{Reason, Stage};
 use crate::id::{ClusterId, Entropy};
 use crate::label::{
     ACME_DIRECTORY, ACME_DNS_SECRET, ACME_EMAIL, ACME_ROOT, BLOCK_METADATA, DEFAULT_POLICY, Declared,
-    ENCRYPTION, GATEWAY_SUBNET, GatewayValues,
+    ENCRYPTION, GATEWAY_SUBNET, GatewayValues, IPV6,
 };
 use crate::object::{Cluster, Meta, Monitoring, Node, NodeState, VNI_MIN};
 use crate::refusal::Refusal;
@@ -54,7 +56,7 @@ pub struct UpdateCluster {
 }
 
 /// Builds the transaction that creates the cluster, its first node and the ingress network, and reserves the gateway's
-/// subnet. Unless the spec decides, encryption is on if the node's addresses give a [`Reason`].
+/// subnet. Unless the spec decides, encryption and IPv6 are on if the node's addresses give a [`Reason`].
 ///
 /// Fails if `store` already contains a cluster or the request is invalid.
 pub fn init_cluster(
@@ -74,8 +76,10 @@ pub fn init_cluster(
     let description = request.node.description.clone();
     let mut node = new_node(request.node, version)?;
     let (labels, data_path_addr) = (&mut request.spec.labels, node.status.data_path_addr);
-    if !labels.contains_key(ENCRYPTION) && Reason::of(node.status.addr, data_path_addr).is_some() {
-        labels.extend([(ENCRYPTION.to_owned(), "on".to_owned())]);
+    for key in [ENCRYPTION, IPV6] {
+        if !labels.contains_key(key) && Reason::of(node.status.addr, data_path_addr).is_some() {
+            labels.extend([(key.to_owned(), "on".to_owned())]);
+        }
     }
     let encryption = if labels.parsed().encryption { Stage::On } else { Stage::Off };
     tunnel::number_first_manager(store, &mut node, encryption)?;
@@ -88,7 +92,9 @@ pub fn init_cluster(
         let subnet = choose_gateway_subnet(&request.spec, ingress.subnet, &host)?;
         request.spec.labels.extend([(GATEWAY_SUBNET.to_owned(), subnet.to_string())]);
     }
+    let digest = Sha256::new_with_prefix(IPV6).chain_update(request.signing_key.expose()).finalize();
     let cluster = Cluster {
+        ipv6_seed: std::array::from_fn(|index| digest[index]),
         id: request.id,
         meta: Meta::default(),
         spec: request.spec,
@@ -125,6 +131,7 @@ pub fn update_cluster(store: &Store, request: UpdateCluster, now: Timestamp) -> 
             DEFAULT_POLICY,
             BLOCK_METADATA,
             ENCRYPTION,
+            IPV6,
             ACME_EMAIL,
             ACME_DIRECTORY,
             ACME_ROOT,

@@ -1,7 +1,7 @@
 //! Pure functions that derive each part of a node's assignment set from the store.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use mesh_policy::{Label, Policy};
@@ -179,6 +179,7 @@ pub(super) fn settings(cluster: &Cluster) -> ClusterSettings {
         task_history_limit: cluster.spec.task_history_limit,
         encryption: cluster.encryption,
         readiness_port: cluster.spec.labels.parsed().gateway.readiness_port,
+        ipv6: cluster.spec.labels.parsed().ipv6.then_some(cluster.ipv6_seed),
     }
 }
 
@@ -217,16 +218,13 @@ fn is_reachable(address: &IpAddr) -> bool {
         || is_assigned_number(*address))
 }
 
-/// Returns the node's interface addresses, and the other IPv4 addresses that may lead to its published ports.
-fn addresses(node: &Node) -> Vec<Ipv4Addr> {
-    let (status, mut addresses) = (&node.status, node.description.addresses.clone());
+/// Returns the node's interface addresses, and the other addresses that may lead to its published ports.
+fn addresses(node: &Node) -> Vec<IpAddr> {
+    let (status, mut addresses) = (&node.status, Vec::from_iter(node.description.all_addresses()));
     for address in
         [status.data_path_addr, status.addr].into_iter().chain(status.nat_addr).filter(is_reachable)
     {
-        if let IpAddr::V4(address) = address
-            && address != status.number()
-            && !addresses.contains(&address)
-        {
+        if address != status.number() && !addresses.contains(&address) {
             addresses.push(address);
         }
     }
@@ -362,6 +360,7 @@ pub(super) fn service(
         requests: labels.requests(),
         callers: has_vip.then(callers).flatten(),
         hold: labels.hold,
+        translates_ipv6: labels.translates_ipv6,
         former_targets: service.release.former_targets.clone(),
         canary: service.rejected_canary().or_else(|| service.canary()),
         clients: clients.filter(|_| is_public).cloned(),

@@ -86,6 +86,17 @@ pub struct NodeDescription {
 }
 
 impl NodeDescription {
+    /// Returns the addresses of both IP versions that the node reports as its own.
+    pub fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.addresses
+            .iter()
+            .copied()
+            .map(IpAddr::V4)
+            .chain(self.engine.ipv6_addresses.iter().copied().map(IpAddr::V6))
+    }
+}
+
+impl NodeDescription {
     /// Decodes only the field `versions`, which is readable even if the description comes from an unsupported release.
     pub fn decode_versions(encoded: &[u8]) -> Option<VersionRange> {
         #[derive(Decode)]

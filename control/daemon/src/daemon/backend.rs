@@ -211,7 +211,11 @@ impl ObserveBackend for Daemon {
     }
 
     async fn vips(&self) -> Result<Vec<Vip>, ApiError> {
-        Ok(view::vips(self.dataplane()?.vips(), store(self).as_ref()))
+        let (dataplane, mut ipv6) = (self.dataplane()?, self.inner.config.describer.engine().ipv6_addresses);
+        if dataplane.applied_state().is_none_or(|state| state.node.ipv6.is_none()) {
+            ipv6.clear();
+        }
+        Ok(view::vips(dataplane.vips(), &ipv6, store(self).as_ref()))
     }
 
     async fn upstream(&self, frontend: &Frontend) -> Option<Upstream> {

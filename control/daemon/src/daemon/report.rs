@@ -1,6 +1,8 @@
 //! Checks the components of this node for `meshctl status` and `meshctl doctor`. The API server adds the clock, the disk
 //! and the traffic (`observe/diagnostics.rs`).
 
+mod ipv6;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -77,7 +79,12 @@ impl Daemon {
         }
         problems.extend(limits::recent().iter().chain(dns_limited.iter().flatten()).map(limit_problem));
         let paths = paths::describe(stage, &dataplane.paths().borrow(), &sessions);
-        Ok(NodeReport { problems, paths, has_probed: depth == Depth::Active, ..NodeReport::default() })
+        let mut report =
+            NodeReport { problems, paths, has_probed: depth == Depth::Active, ..NodeReport::default() };
+        if let Some(state) = dataplane.applied_state().filter(|_| depth == Depth::Active) {
+            ipv6::check(&state, &mut report).await;
+        }
+        Ok(report)
     }
 
     /// Runs the active tests. The dataplane keeps the results of the path checks.

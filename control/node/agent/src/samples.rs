@@ -151,6 +151,7 @@ pub fn endpoint(subnet_index: u8, network: u128, id: u8, node: u128) -> (Endpoin
 /// on the other node. The service `db` has no tasks, and has a VIP in the network `BACK`.
 pub fn set() -> AssignmentSet {
     let web = ServiceView {
+        translates_ipv6: false,
         name: "Web".into(),
         created: 1,
         balancing: Balancing::default(),
@@ -174,6 +175,7 @@ pub fn set() -> AssignmentSet {
         clients: None,
     };
     let db = ServiceView {
+        translates_ipv6: false,
         name: "db".into(),
         created: 2,
         balancing: Balancing::default(),
@@ -217,6 +219,8 @@ pub fn set() -> AssignmentSet {
 /// Returns the locally observed state of the sample node's only task, which has ID 2.
 pub fn local() -> LocalTask {
     LocalTask {
+        accepts_ipv6: true,
+        is_translated: false,
         name: String::new(),
         spec_version: 1,
         netns: "/run/mesh/netns/2".into(),

@@ -43,6 +43,13 @@ pub fn listeners_of(protocol: Protocol) -> Vec<Listener> {
     sock_diag::listeners(protocol).unwrap_or_else(|_| proc_net::listeners(protocol))
 }
 
+/// Returns whether a port whose listeners have these `addresses` accepts connections from other machines over IPv4, but
+/// not over IPv6.
+pub fn is_ipv4_only(addresses: impl Iterator<Item = IpAddr>) -> bool {
+    let reachable = addresses.map(|address| address.to_canonical()).filter(|address| !address.is_loopback());
+    reachable.map(|address| address.is_ipv4()).min() == Some(true)
+}
+
 /// Returns the number of times that a listen queue has overflowed in the calling thread's network namespace. This call
 /// blocks.
 pub fn listen_overflows() -> Option<u64> {

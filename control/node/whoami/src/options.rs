@@ -34,6 +34,9 @@ pub struct Serve {
     /// Port of the UDP echo server [default: same as --port]
     #[arg(long, env = "WHOAMI_UDP_PORT")]
     pub udp_port: Option<u16>,
+    /// Listen only on 0.0.0.0, and not on IPv6
+    #[arg(long, env = "WHOAMI_IPV4_ONLY")]
+    pub ipv4_only: bool,
     /// Version string to include in responses
     #[arg(long, env = "WHOAMI_VERSION", default_value = "0")]
     pub report_version: String,

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -80,7 +80,10 @@ async fn run(options: &Serve) -> io::Result<ExitCode> {
     let identity = Identity::of_environment(&options.report_version);
     let udp_port = options.udp_port.unwrap_or(options.port);
     let echo = udp::bind(SocketAddr::from((Ipv4Addr::UNSPECIFIED, udp_port))).await?;
-    let listener = listen(SocketAddr::from((Ipv4Addr::UNSPECIFIED, options.port)))?;
+    let has_ipv6 = !options.ipv4_only && TcpSocket::new_v6().is_ok();
+    let ipv6_echo = has_ipv6.then(|| udp::bind_ipv6(echo.local_addr()?.port())).transpose()?;
+    let any = if has_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { IpAddr::V4(Ipv4Addr::UNSPECIFIED) };
+    let listener = listen(SocketAddr::new(any, options.port))?;
     println!("whoami: listening on tcp {} udp {}", listener.local_addr()?, echo.local_addr()?);
     let server = Arc::new(Server {
         identity: identity.clone(),
@@ -98,12 +101,13 @@ async fn run(options: &Serve) -> io::Result<ExitCode> {
     tokio::select! {
         done = server.accept(listener, stop) => done.map(|()| ExitCode::SUCCESS),
         failed = udp::echo(&echo, &identity) => failed.map(|()| ExitCode::FAILURE),
+        Some(never) = async { Some(udp::echo_ipv6(ipv6_echo.as_ref()?, &identity).await) } => match never {},
         () = exit => Ok(ExitCode::from(options.exit_code)),
     }
 }
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = TcpSocket::new_v4()?;
+    let socket = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
@@ -157,6 +161,7 @@ impl Server {
         client: SocketAddr,
         closing: watch::Receiver<bool>,
     ) {
+        let client = SocketAddr::new(client.ip().to_canonical(), client.port());
         // Errors are ignored, because `TCP_NODELAY` only reduces latency.
         let _delayed = stream.set_nodelay(true);
         let service = service_fn(|request| {

@@ -3,13 +3,15 @@
 //! Each reply is sent from the address at which the request arrived. Otherwise, routing would choose the source address
 //! for the wildcard socket, and the client could discard the reply.
 
+use std::convert::Infallible;
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::os::fd::AsRawFd;
 
 use nix::libc::in_pktinfo;
 use nix::sys::socket::{
-    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn, recvmsg, sendmsg, setsockopt, sockopt,
+    AddressFamily, ControlMessage, ControlMessageOwned, MsgFlags, SockFlag, SockType, SockaddrIn,
+    SockaddrIn6, recvmsg, sendmsg, setsockopt, socket, sockopt,
 };
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
@@ -35,12 +37,41 @@ pub async fn echo(socket: &UdpSocket, identity: &Identity) -> io::Result<()> {
         let received = socket.try_io(Interest::READABLE, || receive(socket, &mut buffer));
         // Ignore receive errors, such as `WouldBlock` or a missing sender address.
         let Ok((length, client, to)) = received else { continue };
-        let mut text =
-            identity.answer(&[("client", SocketAddr::from(client).to_string())]).lines().into_bytes();
-        text.extend_from_slice(&buffer[..length]);
-        text.truncate(DATAGRAM_MAX);
-        let _lost = reply(socket, &text, client, to);
+        let _lost = reply(socket, &answer(identity, client.into(), &buffer[..length]), client, to);
     }
+}
+
+/// Binds a socket for IPv6 only.
+pub fn bind_ipv6(port: u16) -> io::Result<UdpSocket> {
+    let socket = socket(
+        AddressFamily::Inet6,
+        SockType::Datagram,
+        SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC,
+        None,
+    )?;
+    setsockopt(&socket, sockopt::Ipv6V6Only, &true)?;
+    nix::sys::socket::bind(
+        socket.as_raw_fd(),
+        &SockaddrIn6::from(SocketAddrV6::new(Ipv6Addr::UNSPECIFIED, port, 0, 0)),
+    )?;
+    UdpSocket::from_std(socket.into())
+}
+
+/// Does the work of [`echo`] for IPv6. A task has one IPv6 address for its clients, so routing chooses the right source.
+pub async fn echo_ipv6(socket: &UdpSocket, identity: &Identity) -> Infallible {
+    let mut buffer = vec![0; DATAGRAM_MAX];
+    loop {
+        if let Ok((length, client)) = socket.recv_from(&mut buffer).await {
+            let _lost = socket.send_to(&answer(identity, client, &buffer[..length]), client).await;
+        }
+    }
+}
+
+fn answer(identity: &Identity, client: SocketAddr, payload: &[u8]) -> Vec<u8> {
+    let mut text = identity.answer(&[("client", client.to_string())]).lines().into_bytes();
+    text.extend_from_slice(payload);
+    text.truncate(DATAGRAM_MAX);
+    text
 }
 
 type Received = (usize, std::net::SocketAddrV4, Option<in_pktinfo>);

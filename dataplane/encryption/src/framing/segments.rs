@@ -13,9 +13,8 @@ use super::{FRAME_HEADER as IP, HEADER, SEGMENT, capacity, encode, length_bytes}
 /// Size of the fields that precede the frame's headers, in bytes.
 const FIELDS: usize = 8;
 
-/// Offset of the TCP header in a frame. The dataplane forwards no IP options.
-const TCP_HEADER: usize = IP + 20;
-const TCP_FLAGS: usize = TCP_HEADER + 13;
+/// Offset of the flags in the TCP header.
+const TCP_FLAGS: usize = 13;
 
 const FIN: u8 = 0x01;
 const PSH: u8 = 0x08;
@@ -27,29 +26,47 @@ const UNSPLITTABLE: u8 = 0x26;
 const NEEDS_CSUM: u8 = 1;
 const GSO_NONE: u8 = 0;
 const GSO_TCPV4: u8 = 1;
+const GSO_TCPV6: u8 = 4;
 const GSO_ECN: u8 = 0x80;
 
 /// Minimum segment size that a peer may request, in bytes. Linux uses at least an MSS of 48, including options.
 const SEGMENT_MIN: usize = 32;
 
+fn is_ipv6(frame: &[u8]) -> bool {
+    frame.get(IP - 2..IP) == Some(&[0x86, 0xdd])
+}
+
+/// Returns the offset of the transport header in a frame, and its protocol. The dataplane forwards no IP options.
+fn transport(frame: &[u8]) -> Option<(usize, u8)> {
+    let (length, protocol) = if is_ipv6(frame) { (40, 6) } else { (20, 9) };
+    frame.get(IP..IP + length).map(|header| (IP + length, header[protocol]))
+}
+
 /// Returns whether the kernel may perform the offloads that a peer requests in `frame`. A misplaced checksum would
 /// overwrite headers after the eBPF programs have checked them, and tiny segments would multiply the packets.
 pub fn has_safe_offloads(frame: &[u8]) -> bool {
-    let Some(fixed) = frame.first_chunk::<TCP_HEADER>() else { return false };
-    let [start, offset] = [6, 8].map(|at| usize::from(u16::from_ne_bytes(field(fixed, at))));
+    let Some((transport, protocol)) = transport(frame) else { return false };
+    let [start, offset] = [6, 8].map(|at| usize::from(u16::from_ne_bytes(field(frame, at))));
     // The checksum's start counts from the Ethernet header. It is further back if a task runs a tunnel of its own.
-    let checksum_field = if fixed[IP + 9] == TCP { 16 } else { 6 };
-    (fixed[0] & NEEDS_CSUM == 0 || (start >= 14 + 20 && offset >= checksum_field))
-        && (fixed[1] == GSO_NONE || segment_size(fixed) >= SEGMENT_MIN)
+    let checksum_field = if protocol == TCP { 16 } else { 6 };
+    (frame[0] & NEEDS_CSUM == 0 || (start >= 14 + transport - IP && offset >= checksum_field))
+        && (frame[1] == GSO_NONE || segment_size(frame) >= SEGMENT_MIN)
 }
 
 /// Returns the headers and the payload of a frame, or `None` unless it uses TCP segmentation offload.
 fn parse(frame: &[u8]) -> Option<(&[u8], &[u8])> {
-    let fixed = frame.first_chunk::<{ TCP_HEADER + 20 }>()?;
-    let length = TCP_HEADER + usize::from(fixed[TCP_HEADER + 12] >> 4) * 4;
-    let kind = (fixed[0], fixed[1] & !GSO_ECN, fixed[IP], fixed[IP + 9], fixed[TCP_FLAGS] & UNSPLITTABLE);
-    let is_valid =
-        kind == (NEEDS_CSUM, GSO_TCPV4, 0x45, TCP, 0) && length >= fixed.len() && segment_size(fixed) > 0;
+    let (tcp, protocol) = transport(frame)?;
+    let fixed = frame.get(..tcp + 20)?;
+    let length = tcp + usize::from(fixed[tcp + 12] >> 4) * 4;
+    let is_plain = if is_ipv6(frame) {
+        fixed[1] & !GSO_ECN == GSO_TCPV6
+    } else {
+        (fixed[1] & !GSO_ECN, fixed[IP]) == (GSO_TCPV4, 0x45)
+    };
+    let is_valid = is_plain
+        && (fixed[0], protocol, fixed[tcp + TCP_FLAGS] & UNSPLITTABLE) == (NEEDS_CSUM, TCP, 0)
+        && length >= fixed.len()
+        && segment_size(fixed) > 0;
     frame.split_at_checked(length).filter(|_| is_valid)
 }
 
@@ -126,31 +143,34 @@ impl Run {
     fn correct_headers(&mut self) -> Option<()> {
         let (frame, data) = (&mut self.frame, self.end - self.start);
         let length = u16::try_from(frame.len().checked_sub(IP)?).ok()?;
+        let ((tcp, _), is_ipv6) = (transport(frame)?, is_ipv6(frame));
+        let tcp_length = u16::try_from(frame.len() - tcp).ok()?;
         if self.start > 0 {
-            frame[TCP_FLAGS] &= !CWR;
+            frame[tcp + TCP_FLAGS] &= !CWR;
         }
         if !self.is_last {
-            frame[TCP_FLAGS] &= !(FIN | PSH);
+            frame[tcp + TCP_FLAGS] &= !(FIN | PSH);
         }
         // The kernel can drop a frame that requests segmentation but has only one segment, when it forwards the frame.
         if usize::from(data) <= segment_size(frame) {
             frame[1] = GSO_NONE;
         }
-        let sequence = u32::from_be_bytes(field(frame, TCP_HEADER + 4)).wrapping_add(self.start.into());
+        let sequence = u32::from_be_bytes(field(frame, tcp + 4)).wrapping_add(self.start.into());
         let [old_length, ip_sum] = [IP + 2, IP + 10].map(|at| u16::from_be_bytes(field(frame, at)));
-        let tcp_sum = !checksum::finish(checksum::pseudo(
-            field(frame, IP + 12),
-            field(frame, IP + 16),
-            TCP,
-            length - 20,
-        ));
+        let addresses = &frame[IP + if is_ipv6 { 8 } else { 12 }..tcp];
+        let tcp_sum =
+            !checksum::finish(checksum::add(checksum::pseudo([0; 4], [0; 4], TCP, tcp_length), addresses));
         let mut set = |at: usize, bytes: &[u8]| frame[at..][..bytes.len()].copy_from_slice(bytes);
         // The kernel rejects a `hdr_len` that exceeds the frame.
         set(2, &(14 + (length - data)).to_ne_bytes());
-        set(IP + 2, &length.to_be_bytes());
-        set(IP + 10, &checksum::replace(ip_sum, old_length, length).to_be_bytes());
-        set(TCP_HEADER + 4, &sequence.to_be_bytes());
-        set(TCP_HEADER + 16, &tcp_sum.to_ne_bytes());
+        if is_ipv6 {
+            set(IP + 4, &tcp_length.to_be_bytes());
+        } else {
+            set(IP + 2, &length.to_be_bytes());
+            set(IP + 10, &checksum::replace(ip_sum, old_length, length).to_be_bytes());
+        }
+        set(tcp + 4, &sequence.to_be_bytes());
+        set(tcp + 16, &tcp_sum.to_ne_bytes());
         Some(())
     }
 }

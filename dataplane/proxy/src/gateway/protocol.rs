@@ -85,6 +85,9 @@ pub struct Settings {
     /// Whether meshd has lost the certificates and secrets, and waits for a manager to send them.
     #[n(7)]
     pub awaits_keys: bool,
+    /// The address from which the node's own tasks connect over IPv6.
+    #[n(8)]
+    pub task_client: Option<IpAddr>,
 }
 
 /// The routes and tasks of one service.

@@ -163,7 +163,7 @@ pub enum Peer {
     /// All services whose full name starts with this text.
     #[n(1)]
     ServicePrefix(#[n(0)] String),
-    /// The addresses in an IPv4 subnet.
+    /// The addresses in a subnet. It never contains an address of the other IP version.
     #[n(2)]
     Subnet(#[cbor(n(0), with = "mesh_encoding::foreign")] IpNet),
     /// The addresses to which this DNS name resolves. The name is in lower case and has no trailing dot.
@@ -172,12 +172,18 @@ pub enum Peer {
     /// The addresses of all subdomains of this DNS name, at any depth. An empty name matches every domain.
     #[n(4)]
     Subdomains(#[n(0)] String),
-    /// The addresses in [`public_subnets`]. The service may also resolve every name.
+    /// The addresses in [`public_subnets`].
     #[n(5)]
     Internet,
 }
 
 impl Peer {
+    /// Returns whether the peer is [`Self::Internet`] or a subnet of length 0. A service with such an egress rule may
+    /// resolve every name.
+    pub fn is_open_ended(&self) -> bool {
+        matches!(self, Self::Subnet(subnet) if subnet.prefix_len() == 0) || *self == Self::Internet
+    }
+
     /// Returns the peer's key for the BPF longest prefix match (LPM) trie, and the key's prefix length in bits.
     /// The key of [`Self::Internet`] matches no address, because each of its subnets needs its own key.
     pub fn key(&self) -> ([u8; 64], u32) {
@@ -188,10 +194,13 @@ impl Peer {
             Self::ServicePrefix(prefix) => (service_key(prefix), bits(prefix.len()).max(1)),
             Self::Subnet(subnet) => {
                 let mut key = [0; 64];
-                if let IpAddr::V4(address) = subnet.network() {
-                    key[..4].copy_from_slice(&address.octets());
-                }
-                (key, subnet.prefix_len().into())
+                let (version, address) = match subnet.network() {
+                    IpAddr::V4(address) => (4_u32, address.octets().to_vec()),
+                    IpAddr::V6(address) => (6, address.octets().to_vec()),
+                };
+                key[..4].copy_from_slice(&version.to_be_bytes());
+                key[4..][..address.len()].copy_from_slice(&address);
+                (key, u32::BITS + u32::from(subnet.prefix_len()))
             }
             Self::Internet => ([0; 64], bits(64)),
             Self::Domain(name) => (domain_key(name.rsplit('.').map(str::as_bytes)), bits(64)),
@@ -240,7 +249,9 @@ impl fmt::Display for Peer {
         match self {
             Self::Service(name) => write!(f, "/{name}"),
             Self::ServicePrefix(prefix) => write!(f, "/{prefix}*"),
-            Self::Subnet(subnet) if subnet.prefix_len() == 32 => write!(f, "{}", subnet.addr()),
+            Self::Subnet(subnet) if subnet.prefix_len() == subnet.max_prefix_len() => {
+                write!(f, "{}", subnet.addr())
+            }
             Self::Subnet(subnet) => write!(f, "{subnet}"),
             Self::Internet => f.write_str(INTERNET),
             Self::Domain(name) if name.eq_ignore_ascii_case(INTERNET) => write!(f, "{name}."),
@@ -253,9 +264,11 @@ impl fmt::Display for Peer {
 
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.peer)?;
-        let Some(Ports { first, last, udp }) = self.ports else { return Ok(()) };
-        write!(f, ":{first}")?;
+        let Some(Ports { first, last, udp }) = self.ports else { return self.peer.fmt(f) };
+        match &self.peer {
+            peer @ Peer::Subnet(IpNet::V6(_)) => write!(f, "[{peer}]:{first}"),
+            peer => write!(f, "{peer}:{first}"),
+        }?;
         if last != first {
             write!(f, "-{last}")?;
         }

@@ -1,9 +1,9 @@
 //! Parses the values of the labels `mesh.allow`, `mesh.clients` and `mesh.egress`.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 
 use crate::{DOMAIN_LABELS, INTERNET, Label, Peer, Ports, Rule};
 
@@ -36,20 +36,24 @@ pub enum RuleErrorKind {
     NoneWithOthers,
     #[error("expected a host and port such as example.com:443, not a URL")]
     Url,
-    #[error("a rule has at most one port or port range, and IPv6 is not supported")]
+    #[error(
+        "a rule has at most one port or port range; write an IPv6 subnet with a port as [2001:db8::/32]:443"
+    )]
     SeveralColons,
+    #[error("write an IPv4 address in its usual form, such as 203.0.113.7")]
+    Mapped,
     #[error("invalid port; use a port or range from 1 to 65535, such as 443, 8000-8099 or 53/udp")]
     Port,
     #[error("expected a service name; addresses belong in mesh.clients")]
     AddressAsService,
     #[error("invalid service name; use NAME, /FULL_NAME or a prefix such as /monitor_*")]
     ServiceName,
-    #[error("invalid IPv4 address or subnet; use an address or a subnet such as 203.0.113.0/24")]
+    #[error("invalid address or subnet; use an address, or a subnet such as 203.0.113.0/24 or 2001:db8::/32")]
     Subnet,
     #[error("invalid destination; use a subnet, a DNS name or a wildcard such as *.example.com")]
     Destination,
     #[error("the subnet has host bits set; use {} or {}", .0.trunc(), .0.addr())]
-    HostBits(Ipv4Net),
+    HostBits(IpNet),
     #[error("a wildcard must be followed by fewer than {DOMAIN_LABELS} DNS labels")]
     WildcardTooDeep,
     #[error("{0} has more than {RANGES_PER_PEER_MAX} rules; use a port range")]
@@ -94,13 +98,12 @@ fn rule(label: Label, text: &str, stack: &str) -> Result<Rule, RuleErrorKind> {
         Some((_, rest)) if rest.starts_with("//") => {
             return Err(RuleErrorKind::Url);
         }
-        Some((_, rest)) if rest.contains(':') => {
-            return Err(RuleErrorKind::SeveralColons);
-        }
+        Some((_, rest)) if rest.contains(':') => split_ipv6(text)?,
         Some((peer, rest)) => (peer, Some(ports(rest)?)),
         None => (text, None),
     };
-    let is_numeric = peer.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'.' | b'/'));
+    let is_numeric =
+        peer.contains(':') || peer.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'.' | b'/'));
     let peer = match label {
         Label::Allow => service(peer, stack)?,
         Label::Egress if peer.eq_ignore_ascii_case(INTERNET) => Peer::Internet,
@@ -108,6 +111,16 @@ fn rule(label: Label, text: &str, stack: &str) -> Result<Rule, RuleErrorKind> {
         Label::Clients | Label::Egress => subnet(peer)?,
     };
     Ok(Rule { peer, ports })
+}
+
+/// Splits a rule with several colons into its address or subnet and its ports. Ports require brackets, as in a URL.
+fn split_ipv6(text: &str) -> Result<(&str, Option<Ports>), RuleErrorKind> {
+    match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+        Some((peer, "")) => Ok((peer, None)),
+        Some((peer, rest)) => Ok((peer, Some(ports(rest.strip_prefix(':').unwrap_or_default())?))),
+        None if subnet(text) == Err(RuleErrorKind::Subnet) => Err(RuleErrorKind::SeveralColons),
+        None => Ok((text, None)),
+    }
 }
 
 fn ports(text: &str) -> Result<Ports, RuleErrorKind> {
@@ -141,9 +154,10 @@ fn service(text: &str, stack: &str) -> Result<Peer, RuleErrorKind> {
 }
 
 fn subnet(text: &str) -> Result<Peer, RuleErrorKind> {
-    let subnet = text.parse().or_else(|_| text.parse::<Ipv4Addr>().map(Ipv4Net::from));
+    let subnet = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     match subnet {
-        Ok(subnet) if subnet == subnet.trunc() => Ok(Peer::Subnet(subnet.into())),
+        Ok(IpNet::V6(subnet)) if subnet.addr().to_ipv4_mapped().is_some() => Err(RuleErrorKind::Mapped),
+        Ok(subnet) if subnet == subnet.trunc() => Ok(Peer::Subnet(subnet)),
         Ok(subnet) => Err(RuleErrorKind::HostBits(subnet)),
         Err(_) => Err(RuleErrorKind::Subnet),
     }
@@ -187,6 +201,11 @@ mod tests {
         );
         assert_eq!(shown(Label::Egress, "Internet:443, internet.:443", ""), "internet:443 internet.:443");
         assert_eq!(shown(Label::Egress, " none ", ""), "");
+        let ipv6 = "[2001:DB8::/32]:53/udp, [2001:db8::1], ::/0, [2001:db8::2/128]:1-2";
+        assert_eq!(
+            shown(Label::Egress, ipv6, ""),
+            "[2001:db8::/32]:53/udp 2001:db8::1 ::/0 [2001:db8::2]:1-2"
+        );
     }
 
     #[test]
@@ -201,10 +220,13 @@ mod tests {
             (Label::Allow, "a,:80", "invalid service name"),
             (Label::Allow, "a,10.0.0.0/8", "mesh.clients"),
             (Label::Clients, "192.0.2.1,10.1.0.0/8", "use 10.0.0.0/8 or 10.1.0.0"),
-            (Label::Clients, "192.0.2.1,example.com", "invalid IPv4 address"),
-            (Label::Clients, "192.0.2.1,2001:db8::1", "IPv6"),
+            (Label::Clients, "192.0.2.1,example.com", "invalid address"),
+            (Label::Clients, "192.0.2.1,2001:db8::/32:443", "[2001:db8::/32]:443"),
+            (Label::Clients, "192.0.2.1,[2001:db8::1]443", "invalid port"),
+            (Label::Clients, "192.0.2.1,::ffff:10.0.0.1", "usual form"),
+            (Label::Allow, "a,2001:db8::1", "mesh.clients"),
             (Label::Egress, "a,https://b.com", "not a URL"),
-            (Label::Egress, "a,10.0.0", "invalid IPv4 address"),
+            (Label::Egress, "a,10.0.0", "invalid address"),
             (Label::Egress, "a,api.*.com", "invalid destination"),
             (Label::Egress, "a,*.1.2.3.4.5.6.7.com", "fewer than 8"),
         ] {

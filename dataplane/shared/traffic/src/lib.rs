@@ -90,7 +90,8 @@ impl Party {
     pub fn is_valid(&self) -> bool {
         let (name, separators): (_, &[u8]) = match self {
             Self::Service(name) => (name, b"-_"),
-            Self::External(name) | Self::Task(name) => (name, b"-_.,"),
+            Self::External(name) => (name, b"-_.,:"),
+            Self::Task(name) => (name, b"-_.,"),
             Self::Route(name) => (name, b"-_.~*/"),
             Self::Method(name) if name.len() > METHOD_NAME_MAX => return false,
             Self::Method(name) => (name, b"-_./"),

@@ -20,7 +20,8 @@ pub fn open_tap(name: &str, persist: bool) -> io::Result<File> {
     let mut request = request(name);
     request.ifr_ifru.ifru_flags =
         (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR).try_into().map_err(io::Error::other)?;
-    let offloads = libc::c_ulong::from(libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO_ECN);
+    let offloads =
+        libc::c_ulong::from(libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN);
     // SAFETY: `TUNSETIFF` takes a pointer to an `ifreq`, and `request` outlives the call. The other two ioctls take
     // integers.
     unsafe {

@@ -1,7 +1,7 @@
 //! The flow cache, or fast path: a single lookup determines everything that happens to a packet.
 //!
 //! The cache is checked before the full packet processing (the slow path). It only repeats what the slow path did to an
-//! earlier packet of the same flow, so it contains no forwarding rules of its own.
+//! earlier packet of the same flow, so it contains no forwarding rules of its own. It holds only IPv4 flows.
 //!
 //! Time is divided into fixed periods, and an entry expires when the period in which it was written ends. An entry also
 //! expires when the daemon changes a map, or when a SYN restarts the flow. Packets that can change conntrack state
@@ -324,7 +324,7 @@ fn ports(packet: &Packet) -> u32 {
 /// older entries for the flow. The program must have called [`start_slow_path`] and [`note_arrival`].
 #[inline(always)]
 pub fn cache_verdict(packet: &Packet, verdict: &Verdict) {
-    if packet.kind != PacketKind::Transport || packet.is_fragment() || packet.has_options() {
+    if packet.is_ipv6() || packet.kind != PacketKind::Transport || packet.is_fragment() || packet.has_options() {
         return;
     }
     let Ok(Scratch { arrival, observed, .. }) = scratch::get() else { return };

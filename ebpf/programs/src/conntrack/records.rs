@@ -10,15 +10,17 @@ use mesh_abi::record::{
     DROP_RECORD_BURST, DROP_RECORDS_PER_SECOND, DROP_SENDERS_LEN, Event, FLOW_BACKLOG_MAX, FlowRecord,
     RATE_LIMITED, RING_FULL,
 };
-use mesh_abi::{Be16, Be32};
+use mesh_abi::Be32;
 
 use crate::conntrack::meter;
 use crate::maps::{CONFIG, DROP_RECORD_RATES, FLOW_RECORDS, PUBLISHED_PORTS, TASK_INTERFACES, VIPS};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::count;
-use crate::packet::{ETH_ARP, ETH_IPV4, ETH_LEN, FRAGMENT_OFFSET, Header, PacketKind};
-use crate::scratch;
+use crate::packet::ipv6::{DESTINATION, HEADER_LEN, SOURCE, load, protocol};
+use crate::packet::{ETH_ARP, ETH_IPV4, ETH_IPV6, ETH_LEN, FRAGMENT_OFFSET, Header, PacketKind, port};
+use crate::ipv6;
+use crate::scratch::{self, Scratch};
 use crate::shared::{Lookup, Shared};
 
 /// Threshold for waking the daemon, in bytes. The daemon is woken when the unread flow records in the ring buffer
@@ -56,6 +58,7 @@ pub fn record(skb: Skb, event: Event, key: &FlowKey, flow: &Shared<Flow>, now: u
     record.protocol = key.protocol;
     record.kind = flow.get().kind;
     record.opener = flow.get().opener;
+    record.ends = *ipv6::ends(flow);
     if event != Event::New
         && let Some(meter) = meter::close(key, flow)
     {
@@ -106,6 +109,14 @@ pub fn record_packet(packet: &Header, event: Event, reason: DropReason) {
     if packet.kind == PacketKind::IcmpError {
         record.protocol = ICMP;
     }
+    if packet.is_ipv6()
+        && let Ok(Scratch { addresses, .. }) = scratch::get()
+    {
+        record.ends.outside = *ipv6::full(&addresses.source);
+        record.ends.node = *ipv6::full(&addresses.destination);
+        // The source of an ICMP error can be a router, whose full address is not kept.
+        (record.original.src, record.original.dst) = (addresses.source.get().short, addresses.destination.get().short);
+    }
     complete(record);
     if packet.is_denied_reply != 0 {
         record.original = record.translated.reversed();
@@ -130,6 +141,7 @@ extern "C" fn record_dropped_frame(skb: *mut __sk_buff, reason: u32) -> i32 {
     let address = |offset| skb.load(offset).map_or(Be32::ZERO, |it| Be32::from_raw(u32::from_ne_bytes(it)));
     let interface = TASK_INTERFACES.lookup(skb.ifindex());
     // A task can forge its source address, so its interface identifies it.
+    // The bytes at this offset are the source address in IPv4, and the end of the source's /64 prefix in IPv6.
     let sender = interface.map_or_else(|| address(ETH_LEN + 12), |interface| interface.address);
     let Some(flags) = admit(reason, sender.get()) else { return 1 };
     let Some(mut entry) = FLOW_RECORDS.reserve::<FlowRecord>(0) else { return 1 };
@@ -138,6 +150,8 @@ extern "C" fn record_dropped_frame(skb: *mut __sk_buff, reason: u32) -> i32 {
     if ether_type == ETH_IPV4 {
         (record.original.src, record.original.dst) = (address(ETH_LEN + 12), address(ETH_LEN + 16));
         read_ports(skb, record);
+    } else if ether_type == ETH_IPV6 {
+        read_ipv6(skb, record);
     } else if ether_type == ETH_ARP {
         (record.original.src, record.original.dst) = (address(ETH_LEN + 14), address(ETH_LEN + 24));
     }
@@ -158,12 +172,30 @@ fn read_ports(skb: Skb, record: &mut FlowRecord) {
         return;
     };
     record.protocol = protocol;
-    if matches!(protocol, TCP | UDP)
-        && u16::from_be_bytes([f0, f1]) & FRAGMENT_OFFSET == 0
-        && let Some([s0, s1, d0, d1]) = skb.load(ETH_LEN + u32::from(version & 15) * 4)
+    if u16::from_be_bytes([f0, f1]) & FRAGMENT_OFFSET == 0 {
+        copy_ports(skb, ETH_LEN + u32::from(version & 15) * 4, record);
+    }
+}
+
+/// Copies the addresses, the protocol and the ports of an IPv6 packet to `record`.
+#[inline(always)]
+fn read_ipv6(skb: Skb, record: &mut FlowRecord) -> Option<()> {
+    let known = &scratch::get().ok()?.addresses.node;
+    let read = |offset| load(skb, ETH_LEN + offset, known).then(|| ipv6::shorten(known, true));
+    (record.original.src, record.ends.outside) = (read(SOURCE)?, *ipv6::full(known));
+    (record.original.dst, record.ends.node) = (read(DESTINATION)?, *ipv6::full(known));
+    let [next_header] = skb.load(ETH_LEN + 6)?;
+    record.protocol = protocol(next_header);
+    copy_ports(skb, ETH_LEN + HEADER_LEN, record);
+    Some(())
+}
+
+#[inline(always)]
+fn copy_ports(skb: Skb, l4: u32, record: &mut FlowRecord) {
+    if matches!(record.protocol, TCP | UDP)
+        && let Some([s0, s1, d0, d1]) = skb.load(l4)
     {
-        record.original.sport = Be16::from_raw(u16::from_ne_bytes([s0, s1]));
-        record.original.dport = Be16::from_raw(u16::from_ne_bytes([d0, d1]));
+        (record.original.sport, record.original.dport) = (port([s0, s1]), port([d0, d1]));
     }
 }
 

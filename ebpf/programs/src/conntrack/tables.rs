@@ -43,7 +43,8 @@ pub fn opening(kind: u8) -> &'static LruHashMap<FlowKey, Shared<Flow>> {
 #[inline(always)]
 pub fn mirror(key: &FlowKey, flow: &Shared<Flow>) -> Option<&'static Shared<Flow>> {
     let other = &scratch::get().ok()?.mirror;
-    other.set(flow.get());
+    // SAFETY: both pointers are valid, and `flow` is never the mirror itself. A copy by value would pass through the stack.
+    unsafe { other.as_ptr().copy_from_nonoverlapping(flow.as_ptr(), 1) };
     store!(
         other,
         rewrite = key.tuple.reversed(),

@@ -18,25 +18,27 @@ use aya_ebpf::bindings::{
 };
 use aya_ebpf::helpers::bpf_fib_lookup;
 use mesh_abi::addressing::{HOST_DEVICE_MAC, OWN_NET, TASK_CLIENT, is_cloud_metadata};
-use mesh_abi::conntrack::{Flow, FlowKey, ICMP, Kind, TCP, Tuple, UDP};
+use mesh_abi::conntrack::{Flow, FlowKey, Kind, TCP, Tuple, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::egress::is_node_port;
+use mesh_abi::encryption::ASSIGNED_NUMBER_PREFIX;
+use mesh_abi::ipv6::{Address, is_handle};
 use mesh_abi::map::GUARDED_BLOCK_LEN;
 use mesh_abi::net::{BLOCK_METADATA, EGRESS, NodeConfig, PublishedKey, TaskInterface};
 use mesh_abi::{Be16, Be32};
 
 use crate::conntrack::tables::find;
 use crate::lb::uplinks::own_address;
-use crate::maps::{EGRESS_PORTS, EGRESS_SOURCES, GUARDED_PORTS, HOST_DEVICE, PEER_ADDRESSES, PEERS};
-use crate::packet::next_hop::{FIB_LOOKUP_SIZE, INET, LOOPBACK_IFINDEX};
-use crate::packet::skb::{Cover, Skb, now};
+use crate::maps::{CONFIG, EGRESS_PORTS, EGRESS_SOURCES, EGRESS_SOURCES6, GUARDED_PORTS, HOST_DEVICE, PEER_ADDRESSES, PEERS};
+use crate::packet::next_hop::{self, FIB_LOOKUP_SIZE, LOOPBACK_IFINDEX};
+use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{NET, Reject, Verdict, count};
 use crate::packet::{ECHO_REPLY, Packet, PacketKind, nat};
 use crate::policy::{self, Role};
 use crate::shared::{Lookup, Shared};
 use crate::tunnel::overlay;
-use crate::{conntrack, lb, ports};
+use crate::{conntrack, ipv6, lb, ports};
 
 /// `-EINVAL`, the error of `bpf_fib_lookup` for a flag that the kernel does not support.
 const UNSUPPORTED_FLAG: u32 = (-22_i32).cast_unsigned();
@@ -75,10 +77,21 @@ pub fn translation(
         return Err(Reject::reset(DropReason::ForgedTunnel));
     }
     rewrite.src = Be32::from_raw(egress_source(packet.skb.0, key, 0));
-    if rewrite.src == Be32::ZERO {
-        return Err(Reject::unreachable(DropReason::NoRoute, NET));
+    if rewrite.src != Be32::ZERO {
+        Ok(())
+    } else if packet.protocol == TCP && (packet.is_ipv6() || lacks_ipv4(config)) {
+        // The client may have an address of the other family to try. Linux ignores an ICMP error that arrives before
+        // `connect` has returned, and would wait for a second.
+        Err(Reject::reset(DropReason::NoRoute))
+    } else {
+        Err(Reject::unreachable(DropReason::NoRoute, NET))
     }
-    Ok(())
+}
+
+/// Returns whether the node reaches other nodes over IPv6. Its number is then its address on the loopback interface.
+#[inline(always)]
+fn lacks_ipv4(config: &NodeConfig) -> bool {
+    config.uplink_ifindex == LOOPBACK_IFINDEX && config.data_path_addr.bytes()[0] == ASSIGNED_NUMBER_PREFIX
 }
 
 /// Returns whether `flow` is an egress flow whose source address no longer matches the node's addresses and routes. The
@@ -105,7 +118,7 @@ pub fn is_rerouted(packet: &Packet, key: &FlowKey, flow: &Shared<Flow>) -> Resul
 /// Both addresses are in network byte order.
 ///
 /// The result is normally one of this node's addresses on the outgoing uplink. It is 0 if the route is not usable. It
-/// is [`TASK_CLIENT`] if the destination is the node itself or matches no route, because the route lookup reports both
+/// is [`TASK_CLIENT`] if the destination is the node itself or matches no IPv4 route, because the route lookup reports both
 /// cases with the same code. This is a BPF global function, so the verifier checks it only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -114,12 +127,9 @@ extern "C" fn egress_source(skb: *mut __sk_buff, key: *const FlowKey, current: u
     let Some(key) = (unsafe { key.as_ref() }) else { return 0 };
     // SAFETY: the struct holds only integers, so all zeroes is a valid value.
     let mut fib: FibLookup = unsafe { core::mem::zeroed() };
-    fib.family = INET;
+    next_hop::prepare(&mut fib, Be32::ZERO, key.tuple.dst);
     fib.l4_protocol = key.protocol;
     fib.dport = key.tuple.dport.raw();
-    // Use loopback as the input interface of the route lookup, as the kernel does for locally generated packets.
-    fib.ifindex = LOOPBACK_IFINDEX;
-    fib.__bindgen_anon_4.ipv4_dst = key.tuple.dst.raw();
     let mut lookup = |flags| {
         // SAFETY: `skb` is the context of the running program, and `FIB_LOOKUP_SIZE` is the size of `fib`.
         unsafe { bpf_fib_lookup(skb.cast(), &raw mut fib, FIB_LOOKUP_SIZE, flags) }.cast_unsigned() as u32
@@ -129,20 +139,29 @@ extern "C" fn egress_source(skb: *mut __sk_buff, key: *const FlowKey, current: u
         // Retry without `BPF_FIB_LOOKUP_SRC`, which was added in Linux 6.7.
         found = lookup(BPF_FIB_LOOKUP_SKIP_NEIGH);
     }
+    let is_ipv6 = is_handle(key.tuple.dst);
     match found {
+        // The host would report the missing route, but only a few times per second.
+        BPF_FIB_LKUP_RET_NOT_FWDED
+            if (is_ipv6 || CONFIG.get(0).is_some_and(lacks_ipv4)) && own_address(key.tuple.dst).is_none() =>
+        {
+            0
+        }
         BPF_FIB_LKUP_RET_NOT_FWDED => TASK_CLIENT.raw(),
-        // The route lookup failed because forwarding is disabled on the loopback interface. Keep the current source
+        // The route lookup failed because forwarding is disabled on its input interface. Keep the current source
         // address, so that existing flows continue.
         BPF_FIB_LKUP_RET_FWD_DISABLED => current,
+        BPF_FIB_LKUP_RET_SUCCESS | BPF_FIB_LKUP_RET_FRAG_NEEDED if is_on_uplink(current, fib.ifindex) => current,
         BPF_FIB_LKUP_RET_SUCCESS | BPF_FIB_LKUP_RET_FRAG_NEEDED => {
-            // SAFETY: the address family is `INET`, so the union holds an IPv4 address.
-            let preferred = unsafe { fib.__bindgen_anon_3.ipv4_src };
-            if is_on_uplink(current, fib.ifindex) {
-                current
-            } else if is_on_uplink(preferred, fib.ifindex) {
-                preferred
+            // SAFETY: the union consists of integers, and an IPv4 address is in its first word.
+            let words = unsafe { fib.__bindgen_anon_3.ipv6_src }.map(Be32::from_raw);
+            let preferred = if is_ipv6 { ipv6::set_node(&Address { words }) } else { words[0] };
+            if is_on_uplink(preferred.raw(), fib.ifindex) {
+                preferred.raw()
+            } else if is_ipv6 {
+                EGRESS_SOURCES6.lookup(&fib.ifindex).map_or(0, |source| ipv6::set_node(source).raw())
             } else {
-                EGRESS_SOURCES.lookup(fib.ifindex).map_or(0, |source| source.raw())
+                EGRESS_SOURCES.lookup(&fib.ifindex).map_or(0, |source| source.raw())
             }
         }
         _ => 0,
@@ -172,7 +191,7 @@ pub fn send(packet: &mut Packet, new: &Tuple, config: &NodeConfig) -> Result<Ver
     if new.src == TASK_CLIENT {
         let device = HOST_DEVICE.get(0).filter(|ifindex| **ifindex != 0).ok_or(DropReason::NotConfigured)?;
         count(packet.skb, Path::EgressHost);
-        translate(packet, new)?;
+        nat::rewrite(packet, new)?;
         nat::set_macs(packet.skb, [0; 6], HOST_DEVICE_MAC)?;
         return Ok(Verdict::inject(*device));
     }
@@ -183,9 +202,12 @@ pub fn send(packet: &mut Packet, new: &Tuple, config: &NodeConfig) -> Result<Ver
     policy::check_caller(packet, guard, 0, role)?;
     let local = own_address(new.src).ok_or(Reject::reset(DropReason::NoRoute))?;
     let mtu = packet.skb.interface_mtu(local.ifindex);
+    if packet.is_ipv6() {
+        packet.forbid_fragmentation();
+    }
     overlay::fits(packet, mtu)?;
     count(packet.skb, Path::EgressOut);
-    translate(packet, new)?;
+    nat::rewrite(packet, new)?;
     Ok(Verdict::uplink(local.ifindex).with_max_size(mtu))
 }
 
@@ -194,7 +216,7 @@ pub fn send(packet: &mut Packet, new: &Tuple, config: &NodeConfig) -> Result<Ver
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn is_metadata(address: u32, port: u32) -> u32 {
-    is_cloud_metadata(Be32::from_raw(address), port as u16).into()
+    is_cloud_metadata(ipv6::restricted_as(Be32::from_raw(address)), port as u16).into()
 }
 
 /// Returns the policy ID of the service with `mesh.allow` that publishes `port` at another node's `address`, or 0.
@@ -202,7 +224,7 @@ extern "C" fn is_metadata(address: u32, port: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn peer_port_policy(address: u32, port: u32, protocol: u32) -> u64 {
-    let (address, port) = (Be32::from_raw(address), Be16::from_raw(port as u16));
+    let (address, port) = (ipv6::restricted_as(Be32::from_raw(address)), Be16::from_raw(port as u16));
     let mut key = PublishedKey { address, port, protocol: protocol as u8, reserved: 0 };
     if let Some(policy) = GUARDED_PORTS.lookup(&key) {
         return *policy;
@@ -228,6 +250,7 @@ pub fn find_reply_flow(packet: &mut Packet) -> Option<&'static Shared<Flow>> {
     if !is_node_port(packet.tuple.dport.get()) && packet.dst != TASK_CLIENT {
         return None;
     }
+    ipv6::join_flow(packet, false).ok()?;
     find(&packet.key()).filter(|flow| flow.get().kind == Kind::Egress as u8)
 }
 
@@ -245,22 +268,6 @@ pub fn to_task(packet: &mut Packet, flow: &Shared<Flow>) -> Result<Verdict, Reje
     let (key, rewrite) = (packet.key(), flow.get().rewrite);
     conntrack::touch(packet, &key, flow, now());
     count(packet.skb, Path::EgressIn);
-    translate(packet, &rewrite)?;
+    nat::rewrite(packet, &rewrite)?;
     overlay::deliver(packet, task)
-}
-
-/// Rewrites the packet's addresses and ports to the tuple `new`. For an ICMP echo message, the identifier is rewritten
-/// in place of a port.
-#[inline(never)]
-fn translate(packet: &mut Packet, new: &Tuple) -> Result<(), DropReason> {
-    let old = packet.tuple;
-    nat::rewrite(packet, new)?;
-    if packet.protocol != ICMP || matches!(packet.kind, PacketKind::IcmpError | PacketKind::Fragment) {
-        return Ok(());
-    }
-    // For a ping, one port of the tuple holds the ICMP identifier and the other is 0. ORing the ports therefore gives
-    // the identifier.
-    let (from, to) = (old.sport.raw() | old.dport.raw(), new.sport.raw() | new.dport.raw());
-    packet.skb.store(packet.l4 + 4, &to.to_ne_bytes())?;
-    packet.skb.fix_checksum(packet.l4 + 2, u32::from(!from) + u32::from(to), Cover::Body, false)
 }

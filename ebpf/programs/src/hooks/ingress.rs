@@ -24,7 +24,7 @@ use mesh_abi::addressing::{
 use mesh_abi::conntrack::{Flow, FlowKey, Kind, REPLY_VIA_INGRESS, SEEKING_OWNER, State, Tuple, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
-use mesh_abi::net::{Endpoint, Frontend, NodeConfig, PublishedKey, SHARED};
+use mesh_abi::net::{Endpoint, Frontend, HAS_IPV6, NodeConfig, PublishedKey, SHARED, TRANSLATED};
 
 use crate::conntrack::tables::find;
 use crate::conntrack::{self, flow_cache};
@@ -35,11 +35,11 @@ use crate::maps::{CONFIG, FORWARDED_PORTS, PUBLISHED_PORTS, config};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{Reject, Verdict, count};
-use crate::packet::{ETH_IPV4, Frame, MIN_TTL, Packet, PacketKind, early_fragments, local_reply, nat};
+use crate::packet::{Frame, MIN_TTL, Packet, PacketKind, early_fragments, local_reply, nat, translation};
 use crate::policy::{self, Role};
 use crate::shared::{Lookup, Shared, store};
 use crate::tunnel::{encryption, numbers, overlay, probe};
-use crate::{ports, scratch};
+use crate::{ipv6, ports, scratch};
 
 /// Handles a packet that arrived on an uplink and was not decapsulated as tunnel traffic.
 ///
@@ -84,11 +84,7 @@ fn other_traffic(packet: &mut Packet) -> Result<Verdict, Reject> {
 /// entry of that port.
 #[inline(always)]
 fn requested(packet: &mut Packet) -> Option<&'static Frontend> {
-    let frame = Frame::read(packet.skb).ok()?;
-    if frame.ether_type != ETH_IPV4 {
-        return None;
-    }
-    packet.read_ip().ok()?;
+    packet.read_network(Frame::read(packet.skb).ok()?.ether_type).ok()?;
     packet.read_transport().ok()?;
     let flow = matches!(packet.kind, PacketKind::Transport | PacketKind::Fragment | PacketKind::IcmpError);
     let frontend = if flow && packet.dst == packet.tuple.dst {
@@ -117,6 +113,7 @@ pub fn published(tuple: &Tuple, protocol: u8, address: Be32) -> Option<&'static 
 #[inline(always)]
 fn request(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) -> Result<Verdict, Reject> {
     check_forwardable(packet)?;
+    ipv6::join_flow(packet, false)?;
     uplinks::note_request(packet.skb, packet.tuple.src, packet.dst);
     let (skb, uplink) = (packet.skb, packet.skb.ifindex());
     if uplink != config.uplink_ifindex {
@@ -124,9 +121,13 @@ fn request(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) -> Res
         // the tasks' interfaces.
         nat::clamp_mss(packet, || skb.interface_mtu(uplink))?;
     }
-    let key = packet.key();
-    let is_hashed = frontend.is_hashed() && !hashed::is_tracked(packet, &key);
-    let received = match is_hashed.then(|| hashed::backend(frontend, &key)).flatten() {
+    // The block frees the key's stack space.
+    let hashed_backend = {
+        let key = packet.key();
+        let is_hashed = frontend.is_hashed() && !hashed::is_tracked(packet, &key);
+        is_hashed.then(|| hashed::backend(frontend, &key)).flatten()
+    };
+    let received = match hashed_backend {
         Some(backend) => {
             packet.cacheable = packet.is_mid_stream().into();
             forward_to_node(packet, hashed::mark(packet.flags), backend, config)
@@ -295,6 +296,9 @@ fn start(
     }
     let role = Role::of_request(packet, false);
     policy::check_client(packet, backend.policy, frontend.target_port.get(), packet.dst, role)?;
+    if packet.is_ipv6() && backend.flags & (HAS_IPV6 | TRANSLATED) == 0 {
+        return Err(Reject::reset(DropReason::NoIpv6));
+    }
     let flow = conntrack::new_flow()?;
     store!(
         flow,
@@ -320,6 +324,9 @@ fn to_backend(packet: &mut Packet, new: &Tuple, backend: &Endpoint, path: Path) 
     }
     count(packet.skb, path);
     nat::rewrite(packet, new)?;
+    if backend.flags & TRANSLATED != 0 && packet.is_ipv6() {
+        translation::to_ipv4(packet)?;
+    }
     overlay::deliver(packet, backend)
 }
 
@@ -329,6 +336,7 @@ fn to_backend(packet: &mut Packet, new: &Tuple, backend: &Endpoint, path: Path) 
 #[inline(always)]
 pub fn from_tunnel(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Result<Verdict, Reject> {
     let marked = marked(packet.skb);
+    ipv6::join_flow(packet, (marked >> 32) as u8 == REPLY_MARK)?;
     match (marked >> 32) as u8 {
         SEARCH_MARK if !owner_search::owns(packet) => owner_search::disown(packet, node, config),
         UNKNOWN_MARK => {

@@ -13,6 +13,7 @@
 //!                                   +- otherwise -------> host
 //! ```
 
+use mesh_abi::Be32;
 use mesh_abi::addressing::{INGRESS_VNI, LOOPBACK, LOOPBACK_CLIENT, TASK_CLIENT};
 use mesh_abi::conntrack::Tuple;
 use mesh_abi::net::{Frontend, NodeConfig};
@@ -22,8 +23,8 @@ use crate::lb::host_reply;
 use crate::maps::config;
 use crate::packet::skb::Skb;
 use crate::packet::verdict::{Reject, Verdict};
-use crate::packet::{ETH_IPV4, Frame, Packet, PacketKind, local_reply, nat, socket};
-use crate::scratch;
+use crate::packet::{Frame, Packet, PacketKind, local_reply, nat, socket};
+use crate::{ipv6, scratch};
 
 /// Handles a packet on the loopback interface or the `mesh-host` veth pair. Forwards the packet if it is a request to a
 /// published port, or a reply from the host to a task. Passes all other packets to the host.
@@ -45,6 +46,7 @@ pub fn from_host(skb: Skb) -> Result<Verdict, Reject> {
         let from_outside = Tuple { src: LOOPBACK_CLIENT, dst: config.data_path_addr, ..packet.tuple };
         nat::rewrite(&mut packet, &from_outside)?;
     }
+    ipv6::join_flow(&packet, false)?;
     let reject = match ingress::receive(&mut packet, frontend, config) {
         Ok(verdict) => return Ok(verdict),
         Err(reject) => reject,
@@ -66,10 +68,7 @@ pub fn from_host(skb: Skb) -> Result<Verdict, Reject> {
 /// Returns `None` if there is no such port, or if a host socket would receive the packet.
 #[inline(always)]
 fn requested(packet: &mut Packet, config: &NodeConfig) -> Option<&'static Frontend> {
-    if Frame::read(packet.skb).ok()?.ether_type != ETH_IPV4 {
-        return None;
-    }
-    packet.read_ip().ok()?;
+    packet.read_network(Frame::read(packet.skb).ok()?.ether_type).ok()?;
     packet.read_transport().ok()?;
     if !matches!(packet.kind, PacketKind::Transport | PacketKind::Fragment) || packet.has_options() {
         return None;
@@ -78,7 +77,7 @@ fn requested(packet: &mut Packet, config: &NodeConfig) -> Option<&'static Fronte
     // other address in the replies.
     let address = match (packet.src == LOOPBACK, packet.dst == LOOPBACK) {
         (true, true) => config.data_path_addr,
-        (false, false) => packet.dst,
+        (false, false) if packet.src != Be32::ZERO => packet.dst,
         _ => return None,
     };
     let frontend = ingress::published(&packet.tuple, packet.protocol, address)?;

@@ -66,14 +66,13 @@ pub fn from_peer(skb: Skb, vni: u32, node: Be32) -> Result<Verdict, Reject> {
     if config.flags & REFUSE_PLAINTEXT != 0 && !encryption::is_decrypted(skb) {
         return Err(DropReason::Unencrypted.into());
     }
-    match Frame::read(skb)?.ether_type {
-        ETH_IPV4 => {}
-        ETH_IPV6 => return Err(DropReason::Ipv6.into()),
-        _ => return Err(DropReason::EtherType.into()),
+    let ether_type = Frame::read(skb)?.ether_type;
+    if ether_type == ETH_IPV6 && vni != INGRESS_VNI {
+        return Err(DropReason::Ipv6.into());
     }
     // SAFETY: the program parses only this packet.
     let mut packet = Packet::new(skb, unsafe { scratch::header(vni) }?);
-    packet.read_ip()?;
+    packet.read_network(ether_type)?;
     if packet.has_options() {
         return Err(DropReason::IpOptions.into());
     }

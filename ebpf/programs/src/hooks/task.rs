@@ -14,17 +14,17 @@
 
 use mesh_abi::Be32;
 use mesh_abi::addressing::{
-    DNS_SERVER, DOCKER_DNS_SERVER, INGRESS_VNI, TASK_CLIENT, mac_number, mac_of, task_mac,
+    DNS_SERVER, DOCKER_DNS_SERVER, INGRESS_VNI, TASK_CLIENT, mac_of, task_mac,
 };
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, ICMP, Kind, REPLY_VIA_INGRESS, Tuple};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::encryption::ASSIGNED_NUMBER_PREFIX;
-use mesh_abi::net::{Endpoint, EndpointKey, Frontend, NodeConfig, PUBLISHED_ONLY, TaskInterface};
+use mesh_abi::ipv6::is_handle;
+use mesh_abi::net::{Endpoint, EndpointKey, Frontend, NodeConfig, PUBLISHED_ONLY, TRANSLATED, TaskInterface};
 use mesh_abi::proxy::PROXY_VNI;
 
 use crate::conntrack::{self, flow_cache, ownership};
-use crate::dns;
 use crate::hooks::egress;
 use crate::lb::{self, Balance, hold, ingress_reply, kept_addresses, steering};
 use crate::maps::{TASK_INTERFACES, VIPS, config};
@@ -33,12 +33,12 @@ use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{HOST, NET, PROHIBITED, PROTOCOL, Reject, Verdict, count};
 use crate::packet::{
     ECHO_REQUEST, ETH_ARP, ETH_IPV4, ETH_IPV6, Frame, Packet, PacketKind, arp, early_fragments, local_reply,
-    nat,
+    nat, translation,
 };
 use crate::policy::{self, Role};
-use crate::scratch;
 use crate::shared::{Lookup, Shared, store};
 use crate::tunnel::overlay;
+use crate::{dns, ipv6, scratch};
 
 /// Handles a frame from a task. Checks the source MAC address, and then selects a handler based on the frame's Ethernet
 /// type.
@@ -53,25 +53,25 @@ pub fn from_task(skb: Skb) -> Result<Verdict, Reject> {
     }
     match frame.ether_type {
         ETH_ARP => arp::from_task(skb, interface),
-        ETH_IPV4 => from_address(skb, interface, Be32::new(mac_number(frame.smac)), config),
-        ETH_IPV6 => Err(DropReason::Ipv6.into()),
-        _ => Err(DropReason::EtherType.into()),
+        ether_type => from_address(skb, ether_type, interface, config),
     }
 }
 
-/// Validates an IPv4 packet from a task, and then forwards or rejects the packet. `mac` holds the last four bytes of
-/// the packet's source MAC address.
+/// Validates an IP packet from a task, and then forwards or rejects the packet.
 #[inline(always)]
 fn from_address(
     skb: Skb,
+    mut ether_type: u16,
     interface: &TaskInterface,
-    mac: Be32,
     config: &NodeConfig,
 ) -> Result<Verdict, Reject> {
     // SAFETY: the program parses only this packet.
     let mut packet = Packet::new(skb, unsafe { scratch::header(interface.vni) }?);
     packet.sender = interface.endpoint;
-    packet.read_ip()?;
+    if interface.flags & TRANSLATED != 0 && ether_type == ETH_IPV4 && translation::reply_to_ipv6(&mut packet) {
+        (ether_type, packet.is_translated) = (ETH_IPV6, 1);
+    }
+    packet.read_network(ether_type)?;
     if packet.src != interface.address {
         return Err(DropReason::SpoofedAddress.into());
     }
@@ -86,7 +86,8 @@ fn from_address(
         early_fragments::keep(&mut packet, Be32::ZERO);
         return Err(DropReason::FragmentUnknown.into());
     }
-    flow_cache::note_arrival(&packet, flow_cache::from_task(skb.ifindex()), mac)?;
+    // The source MAC address ends with the endpoint's ID.
+    flow_cache::note_arrival(&packet, flow_cache::from_task(skb.ifindex()), Be32::new(interface.endpoint))?;
     let reject = match send(&mut packet, interface, config) {
         Ok(verdict) => {
             flow_cache::cache_verdict(&packet, &verdict);
@@ -96,6 +97,9 @@ fn from_address(
     };
     if !local_reply::reject(&mut packet, &reject, interface.gateway) {
         return Ok(Verdict::DROP);
+    }
+    if packet.is_translated != 0 {
+        translation::to_ipv4(&mut packet)?;
     }
     nat::swap_macs(skb)?;
     Ok(Verdict::task(skb.ifindex()))
@@ -127,7 +131,7 @@ fn is_unicast(address: Be32, interface: &TaskInterface) -> bool {
     let inside = address.raw() & interface.mask.raw() == interface.address.raw() & interface.mask.raw();
     let broadcast = inside && address.raw() | interface.mask.raw() == u32::MAX;
     // The number of a node without IPv4 is also its address.
-    (address.get() < 0xe000_0000 || address.bytes()[0] == ASSIGNED_NUMBER_PREFIX) && !broadcast
+    (address.get() < 0xe000_0000 || address.bytes()[0] == ASSIGNED_NUMBER_PREFIX || is_handle(address)) && !broadcast
 }
 
 /// Forwards a packet that has no ports, such as a ping. Only the destination address determines where the packet goes.
@@ -190,6 +194,7 @@ fn frontend(packet: &Packet) -> Option<&'static Frontend> {
 /// TCP, UDP, an ICMP error about TCP or UDP, or a ping to an external address.
 #[inline(always)]
 fn send_flow(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig) -> Result<Verdict, Reject> {
+    ipv6::join_flow(packet, false)?;
     let now = now();
     // SAFETY: the program calls this function once.
     let key = unsafe { scratch::key(packet) }?;

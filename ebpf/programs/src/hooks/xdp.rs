@@ -19,6 +19,7 @@ use mesh_abi::cache::{CachedFlow, FlowCacheKey, NextHop};
 use mesh_abi::conntrack::{FlowKey, TCP, Tuple, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
+use mesh_abi::ipv6::is_handle;
 use mesh_abi::net::{NodeConfig, XDP_TESTED};
 use mesh_abi::probe::{PROBE_PORT, XDP_TEST_REQUEST};
 use mesh_abi::{Be16, Be32};
@@ -173,7 +174,8 @@ fn request(frame: XdpFrame, config: &NodeConfig) -> Option<bool> {
 fn by_hash(frame: XdpFrame, packet: &Plain, config: &NodeConfig) -> Option<(Be32, [u16; 6])> {
     let FlowCacheKey { src, dst, ports, .. } = packet.key;
     let is_sound = packet.is_tcp() && (40..=packet.total).contains(&packet.headers);
-    if !is_sound || ingress::is_martian(src, dst) || frame.ifindex() != config.uplink_ifindex {
+    let is_forged = ingress::is_martian(src, dst) || is_handle(src) || is_handle(dst);
+    if !is_sound || is_forged || frame.ifindex() != config.uplink_ifindex {
         return None;
     }
     let _guard = ReadSection::enter();

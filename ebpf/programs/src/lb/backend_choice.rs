@@ -4,6 +4,7 @@ use mesh_abi::balancing::{self, AFFINITY, AFFINITY_LIMIT, Affinity, AffinityKey,
 use mesh_abi::conntrack::{FlowKey, Tuple};
 use mesh_abi::net::{DRAINING, Frontend};
 
+use crate::ipv6;
 use crate::maps::{AFFINITIES, BACKEND_SLICES, CONNECTIONS, ENDPOINTS_BY_ID, ROUND_ROBIN};
 use crate::packet::skb::{now, random};
 use crate::shared::{Lookup, Shared};
@@ -30,15 +31,16 @@ extern "C" fn choose_backend(frontend: *const Frontend, tuple: *const Tuple, def
     if frontend.flags & AFFINITY == 0 {
         return by_method(frontend, method, hash(tuple));
     }
-    let client = AffinityKey { service: frontend.service, frontend: frontend.round_robin, client: tuple.src };
+    let owner = ipv6::client(tuple.src);
+    let client = AffinityKey { service: frontend.service, frontend: frontend.round_robin, client: owner };
     let seen = now();
     let backend = match backend_of(&client, seen) {
         Some(backend) => backend,
-        None => by_method(frontend, method, mix(tuple.src.get())),
+        None => by_method(frontend, method, mix(owner.id ^ mix(owner.class - 1))),
     };
     // Remember the client's backend for session affinity. If the insertion fails, the client's next flow is balanced
     // like that of a new client.
-    let _ = AFFINITIES.insert(client, Affinity { seen, backend, reserved: 0 }, 0);
+    let _ = AFFINITIES.insert(&client, Affinity { seen, backend, reserved: 0 }, 0);
     backend
 }
 

@@ -39,12 +39,13 @@ pub fn send(
     let mtu = overlay::tunnel_mtu(node, config);
     nat::clamp_mss(packet, || mtu)?;
     // Send the backend's reply directly to the client if direct server return is allowed. Otherwise, tunnel the reply
-    // to the node that received the request (`node`). Two kinds of reply are always tunnelled:
+    // to the node that received the request (`node`). Three kinds of reply are always tunnelled:
     //
+    // - IPv6 replies, because this node may have no IPv6 route.
     // - Replies to a client that runs on that node.
     // - SYN, FIN and RST packets. That node needs them to tell the real client's packets from spoofed packets.
     let own_client = matches!(packet.dst, LOOPBACK_CLIENT | TASK_CLIENT) || packet.dst == packet.src;
-    if config.flags & REPLY_DIRECT != 0 && !own_client && !through && is_on_link(node) {
+    if config.flags & REPLY_DIRECT != 0 && !own_client && !through && !packet.is_ipv6() && is_on_link(node) {
         if packet.flags & (SYN | FIN | RST) == 0 {
             return direct(packet, config);
         }

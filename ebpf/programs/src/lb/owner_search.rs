@@ -10,7 +10,6 @@
 use mesh_abi::Be32;
 use mesh_abi::addressing::{INGRESS_VNI, TASK_CLIENT, UNKNOWN_MARK, mac_of, marked_mac};
 use mesh_abi::allowance::Table;
-use mesh_abi::budget::Owner;
 use mesh_abi::conntrack::{Flow, FlowKey, Kind, SECOND, SEEKING_OWNER, State};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
@@ -27,7 +26,7 @@ use crate::packet::verdict::{Reject, Verdict, count};
 use crate::packet::{Header, Packet, PacketKind, nat};
 use crate::shared::{Lookup, Shared, store};
 use crate::tunnel::{encryption, overlay};
-use crate::{allowances, scratch};
+use crate::{allowances, ipv6, scratch};
 
 /// Rate limit for queries. A query is a packet that this node tunnels to another node to find the backend of an unknown
 /// connection. The limit applies to a counter that decays over time ([`mesh_abi::conntrack::RequestRate`]), so it
@@ -112,7 +111,7 @@ fn query_owner(key: &FlowKey, frontend: &Frontend, index: u32) -> Option<u32> {
 /// candidate's endpoint ID, or 0 if no packet has been sent to the candidate yet.
 #[inline(always)]
 fn record_query(key: &FlowKey, frontend: &Frontend, index: u32, task: u32) -> Option<()> {
-    if !allowances::take(Table::Searches, Owner::client(key.tuple.src)) {
+    if !allowances::take(Table::Searches, ipv6::client(key.tuple.src)) {
         return None;
     }
     let now = now();
@@ -124,6 +123,7 @@ fn record_query(key: &FlowKey, frontend: &Frontend, index: u32, task: u32) -> Op
     }
     let flow = &scratch::get().ok()?.flow;
     flow.set(Flow { flags: SEEKING_OWNER, number: index, ..Flow::remote(key, task, frontend.service, now) });
+    ipv6::set_ends(key, flow);
     allowances::admit_flow(key, flow);
     REQUEST_FLOWS.insert(key, flow, 0).ok()
 }

@@ -10,17 +10,18 @@ use mesh_abi::record::Event;
 use mesh_abi::{Be32, checksum};
 
 use crate::conntrack::records::record_packet;
-use crate::edges;
+use crate::packet::ipv6::{self, DESTINATION_UNREACHABLE, ICMPV6, PACKET_TOO_BIG};
 use crate::packet::skb::{Cover, Skb, sum};
-use crate::packet::verdict::{PORT, Reject, RejectWith, TOO_BIG, count, count_drop};
-use crate::packet::{ACK, ETH_LEN, FIN, Header, IP_LEN, Packet, PacketKind, RST, SYN, nat};
+use crate::packet::verdict::{HOST, NET, PORT, Reject, RejectWith, TOO_BIG, count, count_drop};
+use crate::packet::{ACK, DONT_FRAGMENT, ETH_LEN, FIN, Header, IP_LEN, Packet, PacketKind, RST, SYN, UNREACHABLE, nat};
+use crate::{edges, scratch};
 
 /// IP time to live of generated packets.
 const TTL: u8 = 64;
 /// Number of bytes of the offending packet that an ICMP error quotes: the IP header and eight more (RFC 792).
 const QUOTE: usize = 28;
-/// ICMP type: destination unreachable.
-const UNREACHABLE: u8 = 3;
+/// Number of bytes that an ICMPv6 error quotes. They include the ports even after a fragment header.
+pub const IPV6_QUOTE: usize = 56;
 
 /// Turns an ICMP echo request into an echo reply in place.
 #[inline(never)]
@@ -104,20 +105,23 @@ fn reset(packet: &mut Packet, window: u16) -> Result<(), DropReason> {
         (u32::from(packet.total) + ETH_LEN).wrapping_sub(packet.l4).wrapping_sub(u32::from(packet.tcp_len));
     let phantom = u32::from(packet.flags & SYN != 0) + u32::from(packet.flags & FIN != 0);
     let (sequence, acknowledged, flags) = if packet.flags & ACK != 0 {
-        (packet.ack.to_be_bytes(), [0; 4], RST)
+        (packet.ack, 0, RST)
     } else {
-        ([0; 4], packet.seq.wrapping_add(payload + phantom).to_be_bytes(), RST | ACK)
+        (0, packet.seq.wrapping_add(payload + phantom), RST | ACK)
     };
     reverse(packet);
-    packet.skb.resize_to_overwrite(ETH_LEN + IP_LEN + 20)?;
-    put_ip(packet, TCP, 20)?;
-    let ([s0, s1], [d0, d1]) = (packet.tuple.sport.bytes(), packet.tuple.dport.bytes());
-    let ([q0, q1, q2, q3], [a0, a1, a2, a3]) = (sequence, acknowledged);
-    let mut made = [s0, s1, d0, d1, q0, q1, q2, q3, a0, a1, a2, a3, 5 << 4, flags, 0, 0, 0, 0, 0, 0];
-    made[14..16].copy_from_slice(&window.to_be_bytes());
-    let pseudo = checksum::pseudo(packet.src.bytes(), packet.dst.bytes(), TCP, 20);
-    let check = checksum::finish(sum(&made, pseudo));
-    made[16..18].copy_from_slice(&check.to_ne_bytes());
+    let pseudo = if packet.is_ipv6() {
+        packet.skb.resize_to_overwrite(ETH_LEN + ipv6::HEADER_LEN + 20)?;
+        put_ipv6(packet, TCP, 20)?
+    } else {
+        packet.skb.resize_to_overwrite(ETH_LEN + IP_LEN + 20)?;
+        put_ipv4(packet, TCP, 20)?;
+        checksum::pseudo(packet.src.bytes(), packet.dst.bytes(), TCP, 20)
+    };
+    let ports = u32::from(packet.tuple.sport.get()) << 16 | u32::from(packet.tuple.dport.get());
+    let control = 5 << 28 | u32::from(flags) << 16 | u32::from(window);
+    let mut made = [Be32::new(ports), Be32::new(sequence), Be32::new(acknowledged), Be32::new(control), Be32::ZERO];
+    made[4] = Be32::from_raw(checksum::finish(sum(&made, pseudo)).into());
     packet.skb.overwrite(packet.l4, &made)?;
     packet.flags = flags;
     packet.tcp_len = 20;
@@ -125,8 +129,16 @@ fn reset(packet: &mut Packet, window: u16) -> Result<(), DropReason> {
 }
 
 /// Turns a packet into an ICMP Destination Unreachable message. The message quotes the original packet.
-#[inline(never)]
+#[inline(always)]
 fn error(packet: &mut Packet, source: Be32, code: u8, mtu: u16) -> Result<(), DropReason> {
+    if packet.is_ipv6() { ipv6_error(packet, source, code, mtu) } else { ipv4_error(packet, source, code, mtu) }?;
+    packet.kind = PacketKind::Other;
+    packet.flags = 0;
+    Ok(())
+}
+
+#[inline(never)]
+fn ipv4_error(packet: &mut Packet, source: Be32, code: u8, mtu: u16) -> Result<(), DropReason> {
     let mut quote = [0; QUOTE];
     if !packet.skb.load_into(ETH_LEN, &mut quote) {
         return Err(DropReason::Helper);
@@ -134,16 +146,41 @@ fn error(packet: &mut Packet, source: Be32, code: u8, mtu: u16) -> Result<(), Dr
     reverse(packet);
     packet.src = source;
     packet.skb.resize_to_overwrite(ETH_LEN + IP_LEN + 8 + QUOTE as u32)?;
-    put_ip(packet, ICMP, 8 + QUOTE as u16)?;
+    put_ipv4(packet, ICMP, 8 + QUOTE as u16)?;
     let mut icmp = [UNREACHABLE, code, 0, 0, 0, 0, 0, 0];
     icmp[6..8].copy_from_slice(&mtu.to_be_bytes());
     let check = checksum::finish(sum(&icmp, sum(&quote, 0)));
     icmp[2..4].copy_from_slice(&check.to_ne_bytes());
     packet.skb.overwrite(packet.l4, &icmp)?;
-    packet.skb.overwrite(packet.l4 + 8, &quote)?;
-    packet.kind = PacketKind::Other;
-    packet.flags = 0;
-    Ok(())
+    packet.skb.overwrite(packet.l4 + 8, &quote)
+}
+
+/// Builds the ICMPv6 error that corresponds to the ICMP `code` (RFC 7915 section 4.2).
+#[inline(never)]
+fn ipv6_error(packet: &mut Packet, source: Be32, code: u8, mtu: u16) -> Result<(), DropReason> {
+    // SAFETY: only this function uses the buffer.
+    let quote = unsafe { &mut *scratch::get()?.quote.as_ptr() };
+    // The helper fills the last eight bytes with zeroes if the packet ends before them.
+    let (Some(head), skb) = (quote.first_chunk_mut::<{ IPV6_QUOTE - 8 }>(), packet.skb) else { return Ok(()) };
+    if !skb.load_into(ETH_LEN, head) {
+        return Err(DropReason::Helper);
+    }
+    quote.last_chunk_mut::<8>().map(|tail| skb.load_into(ETH_LEN + IPV6_QUOTE as u32 - 8, tail));
+    reverse(packet);
+    packet.src = source;
+    skb.resize_to_overwrite(ETH_LEN + ipv6::HEADER_LEN + 8 + IPV6_QUOTE as u32)?;
+    let pseudo = put_ipv6(packet, ICMPV6, 8 + IPV6_QUOTE as u16)?;
+    let [kind, code] = match code {
+        TOO_BIG => [PACKET_TOO_BIG, 0],
+        NET => [DESTINATION_UNREACHABLE, 0],
+        HOST => [DESTINATION_UNREACHABLE, 3],
+        PORT => [DESTINATION_UNREACHABLE, 4],
+        _ => [DESTINATION_UNREACHABLE, 1],
+    };
+    let mut icmp = [u16::from_ne_bytes([kind, code]), 0, 0, mtu.to_be()];
+    icmp[1] = checksum::finish(sum(&icmp, sum(quote, pseudo)));
+    skb.overwrite(packet.l4, &icmp)?;
+    skb.overwrite(packet.l4 + 8, quote)
 }
 
 /// Swaps source and destination in the parsed header. The caller must update the packet's bytes.
@@ -158,16 +195,33 @@ fn reverse(packet: &mut Packet) {
 /// Overwrites the packet's IP header with a new header for a payload of `length` bytes. The addresses are taken from
 /// `packet.src` and `packet.dst`.
 #[inline(always)]
-fn put_ip(packet: &mut Packet, protocol: u8, length: u16) -> Result<(), DropReason> {
-    let total = IP_LEN as u16 + length;
-    let [high, low] = total.to_be_bytes();
-    let ([s0, s1, s2, s3], [d0, d1, d2, d3]) = (packet.src.bytes(), packet.dst.bytes());
-    // Build the IPv4 header. The Don't Fragment bit (0x40) is set, so the header's Identification field can be 0 (RFC
-    // 6864).
-    let mut ip = [0x45, 0, high, low, 0, 0, 0x40, 0, TTL, protocol, 0, 0, s0, s1, s2, s3, d0, d1, d2, d3];
-    let check = checksum::finish(sum(&ip, 0));
-    ip[10..12].copy_from_slice(&check.to_ne_bytes());
-    packet.l4 = ETH_LEN + IP_LEN;
-    packet.total = total;
-    packet.skb.overwrite(ETH_LEN, &ip)
+pub fn put_ipv4(packet: &mut Packet, protocol: u8, length: u16) -> Result<(), DropReason> {
+    (packet.l4, packet.total) = (ETH_LEN + IP_LEN, IP_LEN as u16 + length);
+    // The Don't Fragment bit is set, so the Identification field can be 0 (RFC 6864).
+    let fields = ipv4_fields(packet.total, 0, DONT_FRAGMENT, TTL, protocol);
+    write_ipv4_header(packet.skb, ETH_LEN, packet.src, packet.dst, fields)
+}
+
+/// Packs the `fields` for [`write_ipv4_header`], because a BPF function has at most five arguments.
+#[inline(always)]
+pub const fn ipv4_fields(total: u16, id: u16, fragment: u16, ttl: u8, protocol: u8) -> u64 {
+    (total as u64) << 48 | (id as u64) << 32 | (fragment as u64) << 16 | (ttl as u64) << 8 | protocol as u64
+}
+
+/// Writes an IPv4 header at `offset`.
+#[inline(never)]
+pub fn write_ipv4_header(skb: Skb, offset: u32, src: Be32, dst: Be32, fields: u64) -> Result<(), DropReason> {
+    let words = [0x4500_0000 | (fields >> 48) as u32, (fields >> 16) as u32, (fields as u32) << 16];
+    let mut ip = [Be32::new(words[0]), Be32::new(words[1]), Be32::new(words[2]), src, dst];
+    ip[2] = Be32::new(words[2] | u32::from(u16::from_be(checksum::finish(sum(&ip, 0)))));
+    skb.overwrite(offset, &ip)
+}
+
+/// Does the work of [`put_ipv4`] for IPv6. Returns the pseudo header's contribution to the payload's checksum.
+#[inline(always)]
+fn put_ipv6(packet: &mut Packet, protocol: u8, length: u16) -> Result<u32, DropReason> {
+    (packet.l4, packet.total) = (ETH_LEN + ipv6::HEADER_LEN, ipv6::HEADER_LEN as u16 + length);
+    packet.fragment = DONT_FRAGMENT;
+    let addresses = ipv6::write_header(packet.skb, packet.src, packet.dst, ipv6::fields(length, protocol, TTL))?;
+    Ok(addresses + checksum::pseudo([0; 4], [0; 4], protocol, length))
 }

@@ -4,19 +4,20 @@ use aya_ebpf::bindings::__sk_buff;
 use mesh_abi::conntrack::{ICMP, TCP, Tuple, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
+use mesh_abi::ipv6::is_handle;
 use mesh_abi::{Be16, Be32, checksum};
 
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Cover, Skb, half_at, sum};
 use crate::packet::verdict::count;
-use crate::packet::{ETH_LEN, Frame, Header, IP_LEN, Packet, PacketKind, SYN};
+use crate::packet::{ETH_LEN, Frame, Header, IP_LEN, Packet, PacketKind, SYN, ipv6};
 
 /// Byte offset of the IP header checksum from the start of the Ethernet frame.
 const IP_CHECK: u32 = ETH_LEN + 10;
 /// Byte offset of the IP source address from the start of the Ethernet frame.
 const IP_SRC: u32 = ETH_LEN + 12;
 
-/// Rewrites the packet's addresses and ports to those of `new`. For an ICMP error, also rewrites the embedded original
+/// Rewrites the packet's addresses and ports, or a ping's identifier, to those of `new`. For an ICMP error, also rewrites the embedded original
 /// packet, so that the receiver recognises it. Fails if a BPF helper fails.
 #[inline(always)]
 pub fn rewrite(packet: &mut Packet, new: &Tuple) -> Result<(), DropReason> {
@@ -38,27 +39,49 @@ fn change(packet: &mut Packet, new: &Tuple) -> Result<(), DropReason> {
     if packet.kind == PacketKind::IcmpError {
         rewrite_error(packet, new)?;
     }
-    let old = packet.tuple;
     let mut outer = *new;
     if packet.kind == PacketKind::IcmpError {
         // If a router along the path sent this ICMP error, the packet's source address is the router's own address. Do
         // not translate that address, because the router is not an endpoint of the connection.
-        if packet.src != old.src {
+        if packet.src != packet.tuple.src {
             outer.src = packet.src;
         }
     }
-    let addresses = difference(packet.src, outer.src) + difference(packet.dst, outer.dst);
-    if addresses != 0 && !poke_addresses(packet.skb, outer.src, outer.dst, addresses) {
-        packet.skb.store(IP_SRC, &pair(outer.src, outer.dst))?;
-        packet.skb.fix_ip_checksum(IP_CHECK, addresses)?;
-    }
+    let addresses = if packet.is_ipv6() { rewrite_ipv6(packet, &outer) } else { rewrite_ipv4(packet, &outer) }?;
     if packet.kind == PacketKind::Transport {
-        rewrite_transport(packet, &old, new, addresses)?;
+        rewrite_transport(packet, new, addresses)?;
+    } else if packet.protocol == ICMP && !matches!(packet.kind, PacketKind::IcmpError | PacketKind::Fragment) {
+        rewrite_echo(packet, new)?;
     }
     packet.src = outer.src;
     packet.dst = outer.dst;
     packet.tuple = *new;
     Ok(())
+}
+
+/// Writes the addresses of `new`, and returns the amount by which the TCP or UDP checksum must be adjusted.
+#[inline(always)]
+fn rewrite_ipv4(packet: &Packet, new: &Tuple) -> Result<u32, DropReason> {
+    if is_handle(new.src) {
+        return Err(DropReason::Martian);
+    }
+    let addresses = difference(packet.src, new.src) + difference(packet.dst, new.dst);
+    if addresses != 0 && !poke_addresses(packet.skb, new.src, new.dst, addresses) {
+        packet.skb.store(IP_SRC, &pair(new.src, new.dst))?;
+        packet.skb.fix_ip_checksum(IP_CHECK, addresses)?;
+    }
+    Ok(addresses)
+}
+
+/// Does the work of [`rewrite_ipv4`] for IPv6, in which the ICMP checksum covers the addresses too.
+#[inline(always)]
+fn rewrite_ipv6(packet: &Packet, new: &Tuple) -> Result<u32, DropReason> {
+    let addresses = ipv6::replace_address(packet.skb, ETH_LEN + ipv6::SOURCE, [packet.src, new.src], false)?
+        + ipv6::replace_address(packet.skb, ETH_LEN + ipv6::DESTINATION, [packet.dst, new.dst], false)?;
+    if packet.kind != PacketKind::Transport && packet.is_head() {
+        packet.skb.fix_checksum(packet.l4 + 2, addresses, Cover::Pseudo, false)?;
+    }
+    Ok(addresses)
 }
 
 /// Writes the source and destination IP addresses, and adds `difference` to the IP header checksum. Returns `false`
@@ -78,8 +101,8 @@ pub fn poke_addresses(skb: Skb, src: Be32, dst: Be32, difference: u32) -> bool {
 }
 
 #[inline(always)]
-fn rewrite_transport(packet: &Packet, old: &Tuple, new: &Tuple, addresses: u32) -> Result<(), DropReason> {
-    let udp = packet.protocol == UDP;
+fn rewrite_transport(packet: &Packet, new: &Tuple, addresses: u32) -> Result<(), DropReason> {
+    let (old, udp) = (&packet.tuple, packet.protocol == UDP);
     let check = packet.l4 + if udp { 6 } else { 16 };
     if addresses != 0 {
         packet.skb.fix_checksum(check, addresses, Cover::Pseudo, udp)?;
@@ -95,40 +118,53 @@ fn rewrite_transport(packet: &Packet, old: &Tuple, new: &Tuple, addresses: u32) 
     Ok(())
 }
 
+/// Rewrites the identifier of a ping. One port of the tuple holds the identifier, and the other is 0.
+#[inline(always)]
+fn rewrite_echo(packet: &Packet, new: &Tuple) -> Result<(), DropReason> {
+    let (from, to) = (packet.tuple.sport.raw() | packet.tuple.dport.raw(), new.sport.raw() | new.dport.raw());
+    packet.skb.store(packet.l4 + 4, &to)?;
+    packet.skb.fix_checksum(packet.l4 + 2, u32::from(!from) + u32::from(to), Cover::Body, false)
+}
+
 /// Applies NAT to the original packet that is embedded in an ICMP error. The embedded packet gets the addresses and
 /// ports of `new`, with source and destination swapped. This lets the receiver of the error match the embedded packet
 /// to one of its connections.
 #[inline(always)]
 fn rewrite_error(packet: &Packet, new: &Tuple) -> Result<(), DropReason> {
-    let at = packet.l4 + 8;
-    let mut quote = [0; 28];
-    if !packet.skb.load_into(at, &mut quote) {
+    let (skb, at) = (packet.skb, packet.l4 + 8);
+    let (was, about) = (packet.tuple.reversed(), new.reversed());
+    let (mut addresses, mut l4) = (difference(was.src, about.src) + difference(was.dst, about.dst), at + IP_LEN);
+    // The change of the addresses that no IP header checksum makes up for.
+    let mut uncovered = 0;
+    if packet.is_ipv6() {
+        (l4, _) = ipv6::quoted_transport(packet).ok_or(DropReason::BadTransport)?;
+        addresses = ipv6::replace_address(skb, at + ipv6::SOURCE, [was.src, about.src], true)?
+            + ipv6::replace_address(skb, at + ipv6::DESTINATION, [was.dst, about.dst], true)?;
+        uncovered = addresses;
+    } else {
+        skb.store(at + 12, &pair(about.src, about.dst))?;
+        skb.fix_ip_checksum(at + 10, addresses)?;
+    }
+    let mut quote = [0; 8];
+    if !skb.load_into(l4, &mut quote) {
         return Err(DropReason::BadTransport);
     }
     let before = sum(&quote, 0);
-    let about = new.reversed();
-    quote[12..16].copy_from_slice(&about.src.bytes());
-    quote[16..20].copy_from_slice(&about.dst.bytes());
-    let was = packet.tuple.reversed();
-    let addresses = difference(was.src, about.src) + difference(was.dst, about.dst);
     let ports = difference16(was.sport, about.sport) + difference16(was.dport, about.dport);
-    let ip = adjust_checksum([quote[10], quote[11]], addresses);
-    quote[10..12].copy_from_slice(&ip);
     if packet.protocol == ICMP {
-        quote[24..26].copy_from_slice(&about.sport.bytes());
-        let icmp = adjust_checksum([quote[22], quote[23]], ports);
-        quote[22..24].copy_from_slice(&icmp);
+        quote[4..6].copy_from_slice(&about.sport.bytes());
+        let icmp = adjust_checksum([quote[2], quote[3]], uncovered + ports);
+        quote[2..4].copy_from_slice(&icmp);
     } else {
-        quote[20..22].copy_from_slice(&about.sport.bytes());
-        quote[22..24].copy_from_slice(&about.dport.bytes());
+        quote[..4].copy_from_slice(&ports_of(&about));
     }
-    if packet.protocol == UDP && (quote[26], quote[27]) != (0, 0) {
-        let udp = adjust_checksum([quote[26], quote[27]], addresses + ports);
-        quote[26..28].copy_from_slice(&udp);
+    if packet.protocol == UDP && (quote[6], quote[7]) != (0, 0) {
+        let udp = adjust_checksum([quote[6], quote[7]], addresses + ports);
+        quote[6..8].copy_from_slice(&udp);
     }
-    let change = u32::from(checksum::finish(before)) + sum(&quote, 0);
-    packet.skb.store(at, &quote)?;
-    packet.skb.fix_checksum(packet.l4 + 2, change, Cover::Body, false)
+    let change = u32::from(checksum::finish(before)) + sum(&quote, uncovered);
+    skb.store(l4, &quote)?;
+    skb.fix_checksum(packet.l4 + 2, change, Cover::Body, false)
 }
 
 /// Lowers the MSS option of a SYN or SYN-ACK so that segments fit into IP packets of `mtu` bytes.
@@ -152,7 +188,7 @@ extern "C" fn clamp_packet(skb: *mut __sk_buff, header: *mut Header, mtu: u32) -
 
 #[inline(always)]
 fn clamp(packet: &Packet, mtu: u32) -> Result<(), DropReason> {
-    let limit = mtu.saturating_sub(40).min(0xffff) as u16;
+    let limit = mtu.saturating_sub(packet.l4 - ETH_LEN + 20).min(0xffff) as u16;
     let end = packet.l4 + u32::from(packet.tcp_len);
     let mut at = packet.l4 + 20;
     // Search only the first 12 TCP options for the MSS, because the verifier requires a bounded loop. Real TCP stacks

@@ -6,7 +6,8 @@ use aya_ebpf::bindings::{BPF_FIB_LOOKUP_SKIP_NEIGH, bpf_fib_lookup as FibLookup}
 use aya_ebpf::helpers::{bpf_fib_lookup, bpf_jiffies64, bpf_redirect, bpf_redirect_neigh};
 use mesh_abi::{Be32, cache::NextHop, map::NEXT_HOPS_LEN};
 
-use crate::maps::{CONFIG, NEXT_HOPS};
+use crate::ipv6;
+use crate::maps::{CONFIG, HOST_DEVICE, NEXT_HOPS};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, random};
 use crate::shared::{Shared, store};
@@ -15,7 +16,9 @@ use crate::shared::{Shared, store};
 pub const LOOPBACK_IFINDEX: u32 = 1;
 
 /// The `AF_INET` address family.
-pub const INET: u8 = 2;
+const INET: u8 = 2;
+/// The `AF_INET6` address family.
+const INET6: u8 = 10;
 
 /// Size of `struct bpf_fib_lookup` in bytes.
 pub const FIB_LOOKUP_SIZE: i32 = size_of::<FibLookup>().cast_signed() as i32;
@@ -70,20 +73,39 @@ fn is_current(hop: &Shared<NextHop>, source: Be32, address: Be32) -> bool {
 pub fn interface(skb: Skb, source: Be32, address: Be32) -> u32 {
     // SAFETY: the struct holds only integers, so all zeroes is a valid value.
     let mut fib: FibLookup = unsafe { core::mem::zeroed() };
-    if route(skb, source, address, &mut fib, BPF_FIB_LOOKUP_SKIP_NEIGH) { fib.ifindex } else { 0 }
+    prepare(&mut fib, source, address);
+    if route(skb, &mut fib, BPF_FIB_LOOKUP_SKIP_NEIGH) { fib.ifindex } else { 0 }
 }
 
-/// Looks up a route in the kernel's FIB and stores the result in `fib`. Returns whether the lookup succeeded.
+/// Prepares `fib` for looking up the route from `source`, which may be 0, to `address`.
+///
+/// The input interface must have forwarding enabled. For IPv4 it is loopback, as when the kernel routes locally generated
+/// packets. IPv6 forwarding on loopback would delete the routes from router advertisements, so IPv6 uses `mesh-host`.
 #[inline(always)]
-fn route(skb: Skb, source: Be32, address: Be32, fib: &mut FibLookup, flags: u32) -> bool {
-    fib.family = INET;
+pub fn prepare(fib: &mut FibLookup, source: Be32, address: Be32) {
+    let Some(destination) = ipv6::behind_handle(address) else {
+        return prepare_ipv4(fib, source, address);
+    };
+    (fib.family, fib.ifindex) = (INET6, HOST_DEVICE.get(0).map_or(0, |ifindex| *ifindex));
+    fib.__bindgen_anon_4.ipv6_dst = destination.words.map(Be32::raw);
+    if let Some(source) = ipv6::behind_handle(source) {
+        fib.__bindgen_anon_3.ipv6_src = source.words.map(Be32::raw);
+    }
+}
+
+#[inline(always)]
+fn prepare_ipv4(fib: &mut FibLookup, source: Be32, address: Be32) {
+    (fib.family, fib.ifindex) = (INET, LOOPBACK_IFINDEX);
+    fib.__bindgen_anon_3.ipv4_src = source.raw();
+    fib.__bindgen_anon_4.ipv4_dst = address.raw();
+}
+
+/// Looks up the route that `fib` describes, and stores the result in `fib`. Returns whether the lookup succeeded.
+#[inline(always)]
+fn route(skb: Skb, fib: &mut FibLookup, flags: u32) -> bool {
     // Pass a dummy packet length of 1, so that the lookup's MTU check always passes. With 0, the kernel would check the
     // packet's real size against the path MTU learned from ICMP.
     fib.__bindgen_anon_1.tot_len = 1;
-    // Use loopback as the input interface, as the kernel does when it routes locally generated packets.
-    fib.ifindex = LOOPBACK_IFINDEX;
-    fib.__bindgen_anon_3.ipv4_src = source.raw();
-    fib.__bindgen_anon_4.ipv4_dst = address.raw();
     // SAFETY: `skb.0` is the context of the running program, and `FIB_LOOKUP_SIZE` is the size of `*fib`.
     unsafe { bpf_fib_lookup(skb.0.cast(), fib, FIB_LOOKUP_SIZE, flags) == 0 }
 }
@@ -92,7 +114,8 @@ fn route(skb: Skb, source: Be32, address: Be32, fib: &mut FibLookup, flags: u32)
 fn resolve(skb: Skb, hop: &Shared<NextHop>) {
     // SAFETY: the struct holds only integers, so all zeroes is a valid value.
     let mut fib: FibLookup = unsafe { core::mem::zeroed() };
-    if !route(skb, hop.get().source, hop.get().address, &mut fib, 0) {
+    prepare_ipv4(&mut fib, hop.get().source, hop.get().address);
+    if !route(skb, &mut fib, 0) {
         return;
     }
     let pair = |bytes: [u8; 6], at: usize| u16::from_ne_bytes([bytes[at], bytes[at + 1]]);

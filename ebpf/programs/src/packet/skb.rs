@@ -7,12 +7,12 @@
 use core::arch::asm;
 use core::mem::{MaybeUninit, offset_of, size_of};
 
-use aya_ebpf::bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_MAC;
+use aya_ebpf::bindings::bpf_adj_room_mode::{BPF_ADJ_ROOM_MAC, BPF_ADJ_ROOM_NET};
 use aya_ebpf::bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM};
 use aya_ebpf::helpers::{
     bpf_check_mtu, bpf_csum_diff, bpf_csum_update, bpf_get_prandom_u32, bpf_ktime_get_coarse_ns,
     bpf_ktime_get_ns, bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_skb_adjust_room, bpf_skb_change_head,
-    bpf_skb_change_tail, bpf_skb_change_type, bpf_skb_load_bytes, bpf_skb_store_bytes,
+    bpf_skb_change_proto, bpf_skb_change_tail, bpf_skb_change_type, bpf_skb_load_bytes, bpf_skb_store_bytes,
 };
 use mesh_abi::drop::DropReason;
 
@@ -232,12 +232,18 @@ impl Skb {
     /// `None` if the packet is too short.
     #[inline(always)]
     pub fn peek<const AT: usize, const N: usize>(self) -> Option<[u8; N]> {
+        self.peek_after::<AT, N>(0)
+    }
+
+    /// Does the work of [`Skb::peek`] for the offset `AT + shift`. Access is direct only if `shift` is 0.
+    #[inline(always)]
+    pub fn peek_after<const AT: usize, const N: usize>(self, shift: usize) -> Option<[u8; N]> {
         const { assert!(AT.is_multiple_of(2) && N.is_multiple_of(2), "the offset and length must be even") };
         let (data, end) = self.linear();
         // Both branches read 16-bit words. Otherwise the compiler would spill each byte to its own stack slot.
         let mut halves = [0; N];
-        if data + AT + N > end {
-            let bytes: [u8; N] = self.load(AT as u32)?;
+        if shift != 0 || data + AT + N > end {
+            let bytes: [u8; N] = self.load((AT + shift) as u32)?;
             for at in 0..N / 2 {
                 halves[at] = u16::from_ne_bytes([bytes[at * 2], bytes[at * 2 + 1]]);
             }
@@ -364,15 +370,38 @@ impl Skb {
         ok(unsafe { bpf_skb_adjust_room(self.0, (len - self.len()).cast_signed(), BPF_ADJ_ROOM_MAC, 0) })
     }
 
+    /// Resizes the IP header to that of the other IP version, and sets the Ethernet type. The caller must overwrite the
+    /// IP header.
+    #[inline(always)]
+    pub fn change_protocol(self, ether_type: u16) -> Result<(), DropReason> {
+        // SAFETY: the context is valid. The call invalidates packet pointers; the verifier rejects any later use of
+        // them.
+        ok(unsafe { bpf_skb_change_proto(self.0, ether_type.to_be(), 0) })?;
+        self.store(12, &ether_type.to_be())
+    }
+
+    /// Inserts `bytes` bytes after the fixed IP header, or removes them if the number is negative.
+    #[inline(always)]
+    pub fn resize_after_ip(self, bytes: i32) -> Result<(), DropReason> {
+        // SAFETY: the context is valid. The call invalidates packet pointers; the verifier rejects any later use of
+        // them.
+        ok(unsafe { bpf_skb_adjust_room(self.0, bytes, BPF_ADJ_ROOM_NET, 0) })
+    }
+
     /// Prepends an Ethernet header with zero MAC addresses to a packet that starts with its IP header.
     #[inline(always)]
     pub fn add_ethernet_header(self) -> Result<(), DropReason> {
         // SAFETY: the context is valid. The call invalidates packet pointers; the verifier rejects any later use of
         // them.
         ok(unsafe { bpf_skb_change_head(self.0, 14, 0) })?;
+        self.store(12, &self.ether_type())
+    }
+
+    /// Returns the Ethernet type in network byte order.
+    #[inline(always)]
+    pub fn ether_type(self) -> u16 {
         // SAFETY: `self.0` is the context of the running program.
-        let ether_type = unsafe { (&raw const (*self.0).protocol).read_volatile() } as u16;
-        self.store(12, &ether_type)
+        (unsafe { (&raw const (*self.0).protocol).read_volatile() }) as u16
     }
 
     /// Returns the MTU in bytes of the interface `ifindex`, or `u32::MAX` if the interface does not exist.
@@ -403,15 +432,14 @@ fn ok(result: i64) -> Result<(), DropReason> {
     if result == 0 { Ok(()) } else { Err(DropReason::Helper) }
 }
 
-/// Returns the ones' complement sum of `seed` and `bytes`. `N` must be a multiple of four. Pass the result to
+/// Returns the ones' complement sum of `seed` and `data`, whose size must be a multiple of four. Pass the result to
 /// `mesh_abi::checksum::finish` to get an Internet checksum.
 #[inline(always)]
-pub fn sum<const N: usize>(bytes: &[u8; N], seed: u32) -> u32 {
-    const { assert!(N.is_multiple_of(4), "bpf_csum_diff requires a length that is a multiple of 4") };
-    let words = bytes.as_ptr().cast_mut().cast();
-    // SAFETY: `bpf_csum_diff` only reads `N` bytes from `words`, which points to an array of that size.
-    let sum =
-        unsafe { bpf_csum_diff(core::ptr::null_mut(), 0, words, N as u32, seed) }.cast_unsigned() as u32;
+pub fn sum<T: Copy, const N: usize>(data: &[T; N], seed: u32) -> u32 {
+    const { assert!(size_of::<[T; N]>().is_multiple_of(4), "bpf_csum_diff requires a multiple of 4 bytes") };
+    let (words, size) = (data.as_ptr().cast_mut().cast(), size_of::<[T; N]>() as u32);
+    // SAFETY: `bpf_csum_diff` only reads `size` bytes from `words`, which points to an array of that size.
+    let sum = unsafe { bpf_csum_diff(core::ptr::null_mut(), 0, words, size, seed) }.cast_unsigned() as u32;
     (sum & 0xffff) + (sum >> 16)
 }
 

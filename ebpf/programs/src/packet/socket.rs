@@ -1,11 +1,13 @@
 //! Lookup of sockets in the network namespaces of the host and the request proxy.
 
-use aya_ebpf::bindings::{bpf_sock_tuple, bpf_sock_tuple__bindgen_ty_1__bindgen_ty_1};
+use aya_ebpf::bindings::bpf_sock_tuple;
 use aya_ebpf::helpers::{bpf_sk_lookup_tcp, bpf_sk_lookup_udp, bpf_sk_release};
 use mesh_abi::addressing::HELD_PORT_MARK;
 use mesh_abi::conntrack::{TCP, Tuple};
+use mesh_abi::ipv6::{Address, is_handle};
 use mesh_abi::{Be16, Be32};
 
+use crate::ipv6;
 use crate::packet::skb::Skb;
 
 /// Returns whether a host socket would receive packets with these addresses and ports. The sockets that the daemon
@@ -36,18 +38,23 @@ pub fn has_listener(skb: Skb, netns: i32, address: Be32, port: Be16) -> bool {
 /// to reserve a published port. The caller can therefore treat a reserved port like a port without a socket.
 #[inline(never)]
 pub fn mark(skb: Skb, packet: &Tuple, protocol: u8) -> u32 {
-    let Tuple { src, dst, sport, dport } = *packet;
-    let ipv4 = bpf_sock_tuple__bindgen_ty_1__bindgen_ty_1 {
-        saddr: src.raw(),
-        daddr: dst.raw(),
-        sport: sport.raw(),
-        dport: dport.raw(),
-    };
     // SAFETY: the struct holds only integers, so all zeroes is a valid value.
     let mut tuple: bpf_sock_tuple = unsafe { core::mem::zeroed() };
-    tuple.__bindgen_anon_1.ipv4 = ipv4;
-    let (tuple, size) = (&raw mut tuple, core::mem::size_of_val(&ipv4) as u32);
-    // SAFETY: `tuple` points to a local variable, and `size` is the size of its IPv4 variant. The argument `u64::MAX`
+    let (tuple, mut size) = (&raw mut tuple, size_of::<Tuple>() as u32);
+    if is_handle(packet.src) || is_handle(packet.dst) {
+        for (index, short) in [packet.src, packet.dst].into_iter().enumerate() {
+            let Some(address) = ipv6::widen(short) else { return HELD_PORT_MARK };
+            // SAFETY: the IPv6 variant starts with the two addresses.
+            unsafe { tuple.cast::<Address>().add(index).write(*address) };
+        }
+        // SAFETY: the two ports follow the addresses.
+        unsafe { tuple.cast::<Address>().add(2).cast::<[Be16; 2]>().write([packet.sport, packet.dport]) };
+        size = size_of::<bpf_sock_tuple>() as u32;
+    } else {
+        // SAFETY: a `Tuple` has the layout of the IPv4 variant.
+        unsafe { tuple.cast::<Tuple>().write(*packet) };
+    }
+    // SAFETY: `tuple` points to a local variable, and `size` is the size of its variant. The argument `u64::MAX`
     // (`BPF_F_CURRENT_NETNS`) makes the helper search the network namespace of the packet's interface.
     let socket = unsafe {
         if protocol == TCP {

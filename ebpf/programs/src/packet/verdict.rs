@@ -9,8 +9,8 @@ use mesh_abi::{Be32, counter::Path, drop::DropReason};
 
 use crate::maps::{CONFIG, COUNTERS, DROPS};
 use crate::packet::buffer::Buffer;
-use crate::packet::next_hop;
-use crate::packet::skb::{Skb, word_at};
+use crate::packet::skb::{Skb, half_at, word_at};
+use crate::packet::{ETH_IPV4, next_hop};
 use crate::shared::store;
 use crate::tunnel::{self, TTL};
 
@@ -310,11 +310,12 @@ pub fn finish(skb: Skb, verdict: Verdict) -> i32 {
     result as i32
 }
 
-/// Redirects the packet to the uplink `ifindex`, using the next-hop cache if possible.
+/// Redirects the packet to the uplink `ifindex`, using the next-hop cache for IPv4 if possible.
 #[inline(always)]
 fn redirect_to_uplink(skb: Skb, ifindex: u32) -> i64 {
     let (data, end) = skb.linear();
-    if data + 34 <= end {
+    // SAFETY: the read runs only if the frame is long enough, and its offset is even.
+    if data + 34 <= end && unsafe { half_at(data + 12) } == ETH_IPV4.to_be() {
         // SAFETY: the bounds check above ensures that bytes 26 to 33 are in the linear part of the packet. Both offsets
         // are even, as `word_at` requires.
         let [from, to] = unsafe { [word_at(data + 26), word_at(data + 30)] }.map(Be32::from_raw);

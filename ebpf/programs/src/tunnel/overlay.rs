@@ -4,6 +4,7 @@ use mesh_abi::Be32;
 use mesh_abi::addressing::{mac_number, mac_of, task_mac};
 use mesh_abi::conntrack::Kind;
 use mesh_abi::counter::Path;
+use mesh_abi::ipv6::MTU_MIN;
 use mesh_abi::net::{Endpoint, EndpointKey, NodeConfig};
 
 use crate::maps::{ENDPOINTS, PEERS};
@@ -91,6 +92,8 @@ fn size(packet: &Packet) -> u32 {
 /// and has the Don't Fragment bit set. For a GSO packet, the size of a segment is compared with `mtu`.
 #[inline(always)]
 pub fn fits(packet: &Packet, mtu: u32) -> Result<(), Reject> {
+    // An IPv6 sender ignores a lower MTU.
+    let mtu = mtu.max(u32::from(packet.is_ipv6()) * u32::from(MTU_MIN));
     if size(packet) > mtu && packet.dont_fragment() { Err(Reject::too_big(mtu)) } else { Ok(()) }
 }
 

@@ -46,9 +46,9 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Checks whether a connection would succeed, and returns an array of `ConnectionCheck`. The array ends with the first
 /// check that fails.
 ///
-/// - `source`: a service, a task, or the IPv4 address of a task or of a client outside the cluster. A service needs no
+/// - `source`: a service, a task, or the IP address of a task or of a client outside the cluster. A service needs no
 ///   running task.
-/// - `target`: `HOST:PORT` or `HOST:PORT/udp`. For a client outside the cluster, the host is a service or a node, and
+/// - `target`: `HOST:PORT` or `HOST:PORT/udp`, with brackets around an IPv6 address. For a client outside the cluster, the host is a service or a node, and
 ///   the port is a published port. The target can also be the URL of a route. The source is then an IP address, or empty.
 pub async fn explain(
     State(api): State<ClusterApi>,
@@ -147,9 +147,9 @@ impl Explainer<'_> {
         finding(CheckStatus::Aborted, check, self.cannot_query(node, error), "meshctl node ls")
     }
 
-    async fn follow_client(&mut self, client: Ipv4Addr) -> Result<(), Stop> {
+    async fn follow_client(&mut self, client: IpAddr) -> Result<(), Stop> {
         let route = target::of_client(self.store, self.leader, client, self.host, self.port)?;
-        self.check_overlap(&route, client.into())?;
+        self.check_overlap(&route, client)?;
         self.reach(&route).await
     }
 
@@ -172,7 +172,7 @@ impl Explainer<'_> {
         let (store, host, port) = (self.store, self.host, self.port);
         let addresses = match host.parse() {
             Ok(address) => vec![address],
-            Err(_) if host == "localhost" => vec![Ipv4Addr::LOCALHOST],
+            Err(_) if host == "localhost" => vec![Ipv4Addr::LOCALHOST.into()],
             Err(_) => self.resolve(source).await?,
         };
         if addresses[0].is_loopback() {
@@ -190,7 +190,7 @@ impl Explainer<'_> {
             let detail = format!("the cluster blocks the metadata address {address} for all tasks");
             return Err(obstacle("policy", detail, "meshctl swarm update --block-metadata=false").into());
         }
-        source.check_ipv4(store, addresses[0])?;
+        source.check_ip_version(store, addresses[0])?;
         let name = &source.name;
         let detail = format!(
             "{host} is outside the networks of {name}; mesh neither tests nor encrypts the route to it"
@@ -204,7 +204,7 @@ impl Explainer<'_> {
         let mut result = Ok(());
         if let Some((route, requested)) = target::through_node(store, source, addresses[0], port)? {
             if Some(route.node) != source.node() {
-                self.check_overlap(&route, requested.into())?;
+                self.check_overlap(&route, requested)?;
             }
             result = self.reach(&route).await;
         }
@@ -221,7 +221,7 @@ impl Explainer<'_> {
         &self,
         source: &Source<'_>,
         endpoint: u32,
-        addresses: &[Ipv4Addr],
+        addresses: &[IpAddr],
     ) -> ConnectionCheck {
         let (service, port) = (&source.service_name, self.port);
         let Some(task) = source.task else {
@@ -244,28 +244,45 @@ impl Explainer<'_> {
                 Err(reason) => return finding(CheckStatus::Aborted, "policy", reason, "meshctl node ls"),
             }
         }
-        backends::policy_finding(
-            self.store,
-            task,
-            &Vec::from_iter(verdicts),
-            &format!("{}:{port}", self.host),
-        )
+        backends::policy_finding(self.store, task, &Vec::from_iter(verdicts), &port.at(self.host))
     }
 
-    /// Resolves the target's host name on behalf of `source`. The DNS check fails if the name has no IPv4 address.
-    async fn resolve(&mut self, source: &Source<'_>) -> Result<Vec<Ipv4Addr>, Stop> {
+    /// Resolves the target's host name on behalf of `source`. The DNS check fails if the name has no address.
+    async fn resolve(&mut self, source: &Source<'_>) -> Result<Vec<IpAddr>, Stop> {
         let (store, host) = (self.store, self.host);
         if let Some(address) = source.extra_host(store, host) {
             self.pass("dns", format!("/etc/hosts of {} maps {host} to {address}", source.name));
             return Ok(vec![address]);
         }
+        let (mut addresses, found) = self.look_up(source, "A").await?;
+        // A task uses IPv6 only if it has to, because its own IPv6 address is a unique local address (RFC 6724).
+        let is_usable = addresses.first().is_some_and(|first| source.check_ip_version(store, *first).is_ok());
+        if !is_usable && found.code == "NOERROR" && found.source != "table" {
+            let (ipv6, _) = self.look_up(source, "AAAA").await?;
+            addresses = if ipv6.is_empty() { addresses } else { ipv6 };
+        }
+        if addresses.is_empty() {
+            return Err(target::unresolved(store, source, host, self.port, &found).into());
+        }
+        let shown: Vec<_> = addresses.iter().map(ToString::to_string).collect();
+        self.pass("dns", format!("{} resolves {host} to {}", source.name, shown.join(", ")));
+        Ok(addresses)
+    }
+
+    /// Returns the addresses in the target's records of `record_type`, and the whole response.
+    async fn look_up(
+        &self,
+        source: &Source<'_>,
+        record_type: &str,
+    ) -> Result<(Vec<IpAddr>, DnsLookup), Stop> {
+        let (store, host) = (self.store, self.host);
         let (node, container, name) = if let Some((task, node)) = source.task.zip(source.node()) {
             (node, task.id.to_string(), host.to_owned())
         } else {
             let (node, name) = target::lookup_without_task(store, source, host)?;
             (node.unwrap_or(self.leader), String::new(), name)
         };
-        let request = ResolveRequest { container, name, record_type: "A".to_owned() };
+        let request = ResolveRequest { container, name, record_type: record_type.to_owned() };
         let send = |mut client: NodeClient| async move { client.resolve(request).await };
         let found: DnsLookup = match query(&*self.api.cluster, store, node, TEST_TIMEOUT, send).await {
             Ok(found) => found,
@@ -275,12 +292,6 @@ impl Explainer<'_> {
             Err(error) => return Err(self.aborted("dns", node, &error).into()),
         };
         let address = |record: &String| record.rsplit(' ').next()?.parse().ok();
-        let addresses: Vec<Ipv4Addr> = found.records.iter().filter_map(address).take(BACKENDS_MAX).collect();
-        if addresses.is_empty() {
-            return Err(target::unresolved(store, source, host, self.port, &found).into());
-        }
-        let shown: Vec<_> = addresses.iter().map(ToString::to_string).collect();
-        self.pass("dns", format!("{} resolves {host} to {}", source.name, shown.join(", ")));
-        Ok(addresses)
+        Ok((found.records.iter().filter_map(address).take(BACKENDS_MAX).collect(), found))
     }
 }

@@ -92,6 +92,8 @@ pub struct NodeFindings {
     pub is_queue_full: bool,
     /// Number of times that any listen queue of the task has overflowed, if it could be read.
     pub overflows: Option<u64>,
+    /// Whether the connection's endpoint has an IPv6 address.
+    pub has_ipv6: bool,
 }
 
 /// Checks `connection` against the network policy in this node's eBPF programs, and lists the listening sockets of the
@@ -115,5 +117,7 @@ pub async fn check(
     listeners.sort_by_key(|listener| (listener.port != connection.port, listener.port));
     let listeners =
         listeners.iter().take(LISTENERS_MAX).map(|listener| (listener.address, listener.port)).collect();
-    Ok(NodeFindings { verdicts, listeners, is_queue_full, overflows })
+    let has_ipv6 =
+        dataplane.applied_state().is_some_and(|state| state.ipv6_address(connection.endpoint).is_some());
+    Ok(NodeFindings { verdicts, listeners, is_queue_full, overflows, has_ipv6 })
 }

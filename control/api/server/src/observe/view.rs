@@ -1,6 +1,7 @@
 //! Converts dataplane state to API types.
 
 use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use mesh_api::engine::system::{FlowTable, MapUsage};
@@ -17,7 +18,9 @@ use mesh_rpc::clock::now;
 
 /// Converts a node's VIPs and published ports to their API type. `store` supplies the host names of the backends'
 /// nodes. A worker has no store, and shows the nodes' addresses.
-pub fn vips(seen: Vec<VipView>, store: Option<&Store>) -> Vec<Vip> {
+///
+/// `ipv6` holds the IPv6 addresses at which the node serves published ports.
+pub fn vips(seen: Vec<VipView>, ipv6: &[Ipv6Addr], store: Option<&Store>) -> Vec<Vip> {
     let mut hostnames = BTreeMap::new();
     for (store, task) in store.iter().flat_map(|store| store.tasks().map(move |task| (store, task))) {
         let Some(node) = task.node else { continue };
@@ -28,6 +31,7 @@ pub fn vips(seen: Vec<VipView>, store: Option<&Store>) -> Vec<Vip> {
         Backend { id: endpoint, address: address.to_string(), task, node: node.unwrap_or_default() }
     };
     let vip = |seen: VipView| Vip {
+        ipv6_addresses: ipv6.iter().filter(|_| seen.address.is_none()).map(ToString::to_string).collect(),
         service: seen.service,
         network: seen.network_name,
         vni: seen.network.unwrap_or(0),

@@ -187,7 +187,9 @@ fn targets_external_name(uri: &Uri) -> bool {
     let target = params.text("target");
     let host = target.rsplit_once(':').map_or(target, |(host, _)| host);
     // The leader resolves the host of a URL for itself, not for a task.
-    !target.contains("://") && host.contains('.') && host.parse::<std::net::Ipv4Addr>().is_err()
+    !target.contains("://")
+        && host.contains('.')
+        && host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_err()
 }
 
 /// Returns whether any `details` parameter in the query string is true. All occurrences are checked, because a Docker

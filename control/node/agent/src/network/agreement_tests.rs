@@ -34,6 +34,8 @@ fn serves(task: &Task) -> bool {
 /// store.
 fn facts(cluster: &VirtualCluster, id: NodeId) -> LocalFacts {
     let local = |(task, last): (&Task, u8)| LocalTask {
+        accepts_ipv6: true,
+        is_translated: false,
         name: task.name(),
         spec_version: task.spec_version,
         netns: task.id.to_string().into(),

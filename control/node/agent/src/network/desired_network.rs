@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use mesh_core::assignment::{AssignmentSet, EndpointView, NetworkView, PeerView, PublishedView, ServiceView};
+use mesh_core::assignment::{AssignmentSet, EndpointView, NetworkView, PublishedView, ServiceView};
 use mesh_core::id::{NetworkId, NodeId, ServiceId};
 use mesh_core::object::{EndpointId, Expectation, GATEWAY_NETWORK};
 use mesh_core::{balancing, port, spec};
@@ -75,6 +75,7 @@ fn local_node(set: &AssignmentSet, facts: &LocalFacts) -> LocalNode {
             spec::IngressReply::Direct => IngressReply::Direct,
         },
         block_metadata: set.settings.block_metadata,
+        ipv6: set.settings.ipv6,
     }
 }
 
@@ -144,6 +145,8 @@ fn local_endpoints(set: &AssignmentSet, local: &LocalTask) -> Vec<(u32, Endpoint
             default_route: gateway == Some(endpoint),
             dns_client: (index == 0).then_some(local.dns_client),
             policy: local.policy.clone(),
+            accepts_ipv6: local.accepts_ipv6,
+            is_translated: local.is_translated && set.networks.get(&endpoint.network)?.ingress,
         });
         let encrypted = is_protected_here(set, local, endpoint.network);
         Some((endpoint.id.0, Endpoint { encrypted, ..local.endpoint(vni, endpoint.address, location) }))
@@ -293,9 +296,7 @@ fn guarded(set: &AssignmentSet, others: &BTreeMap<NodeId, IpAddr>, own: NodeId) 
     }
     let addresses = |service: &ServiceId| {
         let peers = nodes.get(service).into_iter().flatten().filter_map(|node| set.peers.get(node));
-        let data_path =
-            |peer: &PeerView| if let IpAddr::V4(address) = peer.address { Some(address) } else { None };
-        peers.flat_map(|peer| peer.addresses.iter().copied().chain(data_path(peer))).collect()
+        peers.flat_map(|peer| peer.addresses.iter().copied().chain([peer.address])).collect()
     };
     let mut guarded = Vec::new();
     for (id, service) in &set.services {

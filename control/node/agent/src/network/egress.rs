@@ -41,6 +41,8 @@ pub fn endpoint(task: &LocalTask) -> Option<(u32, Endpoint)> {
         default_route: task.endpoints.is_empty(),
         dns_client: Some(task.dns_client),
         policy: task.policy.clone(),
+        accepts_ipv6: task.accepts_ipv6,
+        is_translated: false,
     });
     let endpoint = task.endpoint(vni(task.dns_client), ADDRESS, location);
     is_needed(&task.endpoints).then_some((endpoint_id(task.dns_client), endpoint))

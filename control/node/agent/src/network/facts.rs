@@ -54,6 +54,7 @@ impl NodeFacts {
 
 /// A task that is attached to this node's network.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent properties of the task")]
 pub struct LocalTask {
     /// Path of the task's network namespace.
     pub netns: PathBuf,
@@ -81,6 +82,10 @@ pub struct LocalTask {
     pub name: String,
     /// The service's spec version when the task was created.
     pub spec_version: u64,
+    /// Whether the sysctls in the task's spec leave IPv6 enabled.
+    pub accepts_ipv6: bool,
+    /// Whether the task receives the packets of IPv6 clients as IPv4.
+    pub is_translated: bool,
 }
 
 impl LocalTask {

@@ -48,5 +48,13 @@ pub(crate) fn endpoints(
 
 fn local(netns: PathBuf, policy: Policy) -> Location {
     let (ifname, policy) = (INTERFACE.to_owned(), Some(policy));
-    Location::Local(LocalEndpoint { netns, ifname, default_route: false, dns_client: None, policy })
+    Location::Local(LocalEndpoint {
+        netns,
+        ifname,
+        default_route: false,
+        dns_client: None,
+        policy,
+        accepts_ipv6: false,
+        is_translated: false,
+    })
 }

@@ -221,7 +221,7 @@ impl Recorder {
     /// an error or timeout.
     async fn destination_names(
         &mut self,
-        wanted: Vec<(String, std::net::Ipv4Addr)>,
+        wanted: Vec<(String, std::net::IpAddr)>,
     ) -> Option<DestinationNames> {
         let (connected, socket) = (self.dns.take(), &self.dns_socket);
         let query = async {

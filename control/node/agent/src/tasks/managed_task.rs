@@ -29,6 +29,9 @@ use crate::tasks::listeners::{Interest, Listening};
 use crate::tasks::state_machine::{DeparturePhase, EndpointPhase, Failure, Process, Report, TaskRun, Wanted};
 use crate::tasks::unassigned::NO_SERVICE;
 
+/// The sysctl with which a task turns IPv6 off.
+const DISABLE_IPV6: &str = "net.ipv6.conf.all.disable_ipv6";
+
 /// Backoff between attempts to start or stop a task while the node is short of a resource.
 const SHORTAGE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
 
@@ -361,6 +364,18 @@ impl ManagedTask {
             policy: set.policies.get(&self.task.service).or(self.last_policy.as_ref()).cloned(),
             name: self.task.name(),
             spec_version: self.task.spec_version,
+            accepts_ipv6: self
+                .task
+                .spec
+                .container
+                .options
+                .sysctls
+                .get(DISABLE_IPV6)
+                .is_none_or(|value| value == "0"),
+            is_translated: set
+                .services
+                .get(&self.task.service)
+                .is_some_and(|service| service.translates_ipv6),
         })
     }
 }

@@ -80,7 +80,7 @@ async fn logs_are_readable_before_and_after_task_is_removed() {
     let all = LogQuery::default();
     let followed = log(&runtime, launch.id, LogQuery { follow: true, ..all }).await;
     let text = followed.iter().map(|record| &record.text[..]).collect::<Vec<_>>().concat();
-    assert!(text.starts_with(b"whoami: listening on tcp 0.0.0.0:80"), "{followed:?}");
+    assert!(text.starts_with(b"whoami: listening on tcp [::]:80"), "{followed:?}");
     assert_eq!(next_exit(&mut events).await, (launch.id, 3));
 
     assert_eq!(log(&runtime, launch.id, all).await, followed);

@@ -61,7 +61,7 @@ fn task_lifecycle_leaves_nothing_behind() {
         let log =
             runtime.logs(&launch.id, LogQuery { follow: true, ..LogQuery::default() }).await.expect("log");
         let log: Vec<_> = log.map(|record| record.expect("record").text).collect().await;
-        assert!(log.concat().starts_with(b"whoami: listening on tcp 0.0.0.0:80"), "{log:?}");
+        assert!(log.concat().starts_with(b"whoami: listening on tcp [::]:80"), "{log:?}");
         let unknown = runtime.logs(&TaskId::from_bits(99), LogQuery::default()).await;
         assert!(matches!(unknown.err(), Some(RuntimeError::NoSuchTask { .. })));
     });

@@ -1,6 +1,6 @@
 //! Formats a packet as one line of text. The line contains only numbers and fixed words, never payload bytes.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use mesh_dataplane::capture::CapturedPacket;
 
@@ -11,6 +11,7 @@ const FLAGS: [&str; 6] = ["FIN", "SYN", "RST", "PSH", "ACK", "URG"];
 pub fn line(packet: &CapturedPacket) -> String {
     let read = match packet.ether_type {
         0x0800 => ipv4(&packet.bytes),
+        0x86dd => ipv6(&packet.bytes),
         0x0806 => arp(&packet.bytes),
         _ => None,
     };
@@ -30,11 +31,39 @@ fn ipv4(packet: &[u8]) -> Option<String> {
     let header = usize::from(packet.first()? & 0x0f) * 4;
     let (from, to) = (address(packet, 12)?, address(packet, 16)?);
     let (body, length) = (packet.get(header..)?, usize::from(be_u16(packet, 2)?).checked_sub(header)?);
-    let ends = || Some(format!("{from}:{} -> {to}:{}", be_u16(body, 0)?, be_u16(body, 2)?));
-    Some(match (packet.get(9)?, (be_u16(packet, 6)? & 0x1fff) * 8) {
+    let offset = (be_u16(packet, 6)? & 0x1fff) * 8;
+    payload([from, to].map(IpAddr::V4), *packet.get(9)?, offset, body, length)
+}
+
+fn ipv6(packet: &[u8]) -> Option<String> {
+    let address = |at: usize| Some(IpAddr::from(*packet.get(at..)?.first_chunk::<16>()?));
+    let (addresses, length) = ([address(8)?, address(24)?], usize::from(be_u16(packet, 4)?));
+    match *packet.get(6)? {
+        44 => payload(
+            addresses,
+            *packet.get(40)?,
+            be_u16(packet, 42)? & !7,
+            packet.get(48..)?,
+            length.checked_sub(8)?,
+        ),
+        protocol => payload(addresses, protocol, 0, packet.get(40..)?, length),
+    }
+}
+
+/// Describes the `body` of an IP packet, which had `length` bytes. `offset` is the position of a fragment in bytes.
+fn payload([from, to]: [IpAddr; 2], protocol: u8, offset: u16, body: &[u8], length: usize) -> Option<String> {
+    let ends = || {
+        Some(format!(
+            "{} -> {}",
+            SocketAddr::new(from, be_u16(body, 0)?),
+            SocketAddr::new(to, be_u16(body, 2)?)
+        ))
+    };
+    Some(match (protocol, offset) {
         (6, 0) => format!("tcp {} {}", ends()?, tcp(body, length)?),
         (17, 0) => format!("udp {} length {}", ends()?, be_u16(body, 4)?.checked_sub(8)?),
         (1, 0) => format!("icmp {from} -> {to} {}", icmp(body)?),
+        (58, 0) => format!("icmp {from} -> {to} {}", icmpv6(body)?),
         (protocol, 0) => format!("ip {from} -> {to} protocol {protocol}, length {length}"),
         (_, offset) => format!("ip {from} -> {to} fragment at {offset}, length {length}"),
     })
@@ -60,6 +89,17 @@ fn icmp(message: &[u8]) -> Option<String> {
         [3, 3] => "port unreachable".to_owned(),
         [3, 4] => format!("fragmentation needed, mtu {}", be_u16(message, 6)?),
         [3, code] => format!("unreachable, code {code}"),
+        [kind, code] => format!("type {kind}, code {code}"),
+    })
+}
+
+fn icmpv6(message: &[u8]) -> Option<String> {
+    Some(match be_u16(message, 0)?.to_be_bytes() {
+        [129, _] => "echo reply".to_owned(),
+        [128, _] => "echo request".to_owned(),
+        [1, 4] => "port unreachable".to_owned(),
+        [2, _] => format!("packet too big, mtu {}", be_u32(message, 4)?),
+        [1, code] => format!("unreachable, code {code}"),
         [kind, code] => format!("type {kind}, code {code}"),
     })
 }
@@ -94,6 +134,17 @@ mod tests {
         CapturedPacket { time, ether_type: 0x0800, length: bytes.len(), bytes, ..CapturedPacket::default() }
     }
 
+    fn ipv6_packet(next_header: u8, body: &[u8]) -> CapturedPacket {
+        let addresses =
+            [1, 2].map(|host| std::net::Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, host).octets());
+        let header = [0x60, 0, 0, 0, 0, u8::try_from(body.len()).unwrap(), next_header, 64];
+        CapturedPacket {
+            ether_type: 0x86dd,
+            bytes: [&header, addresses.as_flattened(), body].concat(),
+            ..packet(0, 0, &[])
+        }
+    }
+
     #[test]
     fn full_and_truncated_packets_are_formatted_as_one_line() {
         let segment = [0, 80, 1, 0, 0, 0, 0, 7, 0, 0, 0, 9, 0x50, 0x12, 0, 0, 0, 0, 0, 0, 1];
@@ -104,6 +155,18 @@ mod tests {
             (
                 packet(1, 0, &[3, 4, 0, 0, 0, 0, 5, 0]),
                 "icmp 10.0.0.1 -> 10.0.0.2 fragmentation needed, mtu 1280",
+            ),
+            (
+                ipv6_packet(17, &[0, 53, 0, 99, 0, 9, 0, 0, 1]),
+                "udp [2001:db8::1]:53 -> [2001:db8::2]:99 length 1",
+            ),
+            (
+                ipv6_packet(44, &[17, 0, 0, 17, 0, 0, 0, 0, 1]),
+                "ip 2001:db8::1 -> 2001:db8::2 fragment at 16, length 1",
+            ),
+            (
+                ipv6_packet(58, &[2, 0, 0, 0, 0, 0, 5, 0]),
+                "icmp 2001:db8::1 -> 2001:db8::2 packet too big, mtu 1280",
             ),
             (packet(6, 0, &[0xff; 20]), "ethertype 0x0800, length 40"),
         ] {

@@ -9,19 +9,19 @@ use futures_util::future::join_all;
 use mesh_api::mesh::{PathRoute, PeerPath};
 use mesh_api::policy::{CheckStatus, ConnectionCheck};
 use mesh_core::id::NetworkId;
-use mesh_core::label::ATTACHMENT;
+use mesh_core::label::{ATTACHMENT, TRANSLATE_IPV6};
 use mesh_core::object::{Task, TaskEndpoint};
 use mesh_core::port::Protocol;
 use mesh_core::store::{Key, Store};
-use mesh_dataplane::desired::TASK_CLIENT;
 use mesh_dataplane::policy::{Connection, Counterpart, Verdict};
 use mesh_manager::node_clients::NodeClient;
 use mesh_policy::Label;
 use mesh_problems::NodeReport;
 use mesh_rpc::proto::{CheckConnectionRequest, DiagnosticsRequest};
+use mesh_runtime::sockets::is_ipv4_only;
 
 use super::history::Path;
-use super::target::{self, Caller, Port, Route};
+use super::target::{self, Caller, Port, Route, TASK_CLIENT};
 use super::{BACKENDS_MAX, Explainer, Stop, TEST_TIMEOUT, finding, obstacle, passed, unchecked};
 use crate::cluster::nodes::{encode, query};
 use crate::observe::backends::{self, LOOKUP_TIMEOUT, NodeBackends};
@@ -114,7 +114,9 @@ impl<'a> Explainer<'a> {
         self.checks.extend(policy.into_iter().filter(|it| !is_generated || it.check != "policy"));
 
         let listeners = backends.iter().map(|(backend, found)| match found {
-            Ok(found) => listener_finding(backend, found),
+            Ok(found) => {
+                ipv6_obstacle(route, backend, found).unwrap_or_else(|| listener_finding(backend, found))
+            }
             Err(reason) => unchecked("listener", reason.clone()),
         });
         let listeners = listeners.collect();
@@ -235,7 +237,7 @@ impl<'a> Explainer<'a> {
             Caller::Task(source) if source.spec.container.labels.contains_key(ATTACHMENT) => String::new(),
             Caller::Task(source) => format!("/{}:{}", source.service_name, backend.port),
             Caller::Client { source: TASK_CLIENT, requested: source } | Caller::Client { source, .. } => {
-                format!("{source}:{}", backend.port)
+                backend.port.at(&source.to_string())
             }
         };
         policy_finding(self.store, backend.task, &found.verdicts, &rule)
@@ -348,6 +350,26 @@ pub fn policy_finding(
         "policy",
         if notes.is_empty() { format!("no rule of {service} applies") } else { notes.join("; ") },
     )
+}
+
+/// Returns the reason why `backend` refuses the caller of `route`, if that is because the caller uses IPv6.
+fn ipv6_obstacle(route: &Route<'_>, backend: &Backend<'_>, found: &NodeFindings) -> Option<ConnectionCheck> {
+    let is_ipv6 = matches!(route.caller, Caller::Client { requested: IpAddr::V6(_), .. });
+    if !is_ipv6 || route.service.spec.labels.parsed().translates_ipv6 {
+        return None;
+    }
+    let (name, port) = (backend.task.name(), backend.port);
+    let translate =
+        format!("meshctl service update --label-add {TRANSLATE_IPV6}=on {}", route.service.spec.name);
+    let addresses = found.listeners.iter().filter(|(_, number)| *number == port.number).map(|(at, _)| *at);
+    if !found.has_ipv6 {
+        let detail = format!("{name} has no IPv6 address, because of its sysctls or an MTU below 1280");
+        return Some(obstacle("listener", detail, translate));
+    }
+    is_ipv4_only(addresses).then(|| {
+        let detail = format!("{name} listens only on IPv4 at port {port}");
+        obstacle("listener", detail, format!("make the program listen on [::], or run `{translate}`"))
+    })
 }
 
 /// Checks that one of the task's sockets accepts connections at the backend's address and port.

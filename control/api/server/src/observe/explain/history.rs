@@ -1,7 +1,7 @@
 //! Summarises the recent drops and failures of a connection's path, from the flow history of the nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -10,12 +10,11 @@ use mesh_api::mesh::Flow;
 use mesh_api::policy::{CheckStatus, ConnectionCheck};
 use mesh_core::id::{NodeId, ServiceId};
 use mesh_core::store::Store;
-use mesh_dataplane::desired::TASK_CLIENT;
 use mesh_policy::GATEWAY;
 use mesh_rpc::clock::now;
 
 use super::source::Source;
-use super::target::{Caller, Port, Route};
+use super::target::{Caller, Port, Route, TASK_CLIENT};
 use super::{Explainer, finding};
 use crate::error::ApiError;
 use crate::observe::flows::cluster::gather;
@@ -59,7 +58,7 @@ impl Path {
     }
 
     /// Returns the path from `source` to `addresses` outside its networks.
-    pub fn of_egress(store: &Store, source: &Source<'_>, addresses: &[Ipv4Addr], port: Port) -> Self {
+    pub fn of_egress(store: &Store, source: &Source<'_>, addresses: &[IpAddr], port: Port) -> Self {
         let addresses = addresses.iter().map(|address| ("address", address.to_string()));
         let filters = [("caller", source.service_name.clone())].into_iter().chain(addresses).collect();
         Self { filters, port, nodes: nodes_of(store, source.service).collect() }

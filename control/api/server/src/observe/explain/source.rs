@@ -1,6 +1,6 @@
 //! The task or service from which a connection starts.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use mesh_api::policy::ConnectionCheck;
@@ -24,8 +24,22 @@ pub struct Source<'a> {
     pub networks: Vec<NetworkId>,
 }
 
-pub fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
-    if let IpAddr::V4(address) = address { Some(address) } else { None }
+/// Returns the node's main address in the IP version of `other`, if it has one.
+pub fn address_like(node: &Node, other: IpAddr) -> Option<IpAddr> {
+    let mut all = [node.status.data_path_addr].into_iter().chain(node.description.all_addresses());
+    all.find(|own| own.is_ipv4() == other.is_ipv4())
+}
+
+/// Fails if `address` is an IPv6 address and the cluster has IPv6 turned off.
+pub fn check_ipv6_is_on(store: &Store, address: IpAddr) -> Result<(), ConnectionCheck> {
+    if address.is_ipv4() || store.cluster().is_some_and(|it| it.spec.labels.parsed().ipv6) {
+        return Ok(());
+    }
+    Err(obstacle(
+        "network",
+        format!("{address} is an IPv6 address, but IPv6 is off in this cluster"),
+        "meshctl swarm update --ipv6 on",
+    ))
 }
 
 /// Returns whether the task's container is starting or running.
@@ -46,7 +60,7 @@ impl<'a> Source<'a> {
             }
             (_, Ok(task)) if is_started(task) => Self::of_task(task),
             (_, Ok(task)) => return invalid(format!("{text} is not running; specify {}", task.service_name)),
-            _ => return invalid(format!("{text:?} is not a service, a task or an IPv4 address")),
+            _ => return invalid(format!("{text:?} is not a service, a task or an IP address")),
         };
         if source.spec.container.options.host_network {
             return invalid(format!("{text} uses the host network; specify its node's address"));
@@ -55,8 +69,8 @@ impl<'a> Source<'a> {
     }
 
     /// Returns the task that has `address` in an overlay network.
-    pub fn at(store: &'a Store, address: Ipv4Addr) -> Option<Self> {
-        store.networks().find_map(|network| match store.address_owner(network.id, address.into())? {
+    pub fn at(store: &'a Store, address: IpAddr) -> Option<Self> {
+        store.networks().find_map(|network| match store.address_owner(network.id, address)? {
             Key::Task(id) => Some(Self::of_task(store.task(id)?)),
             _ => None,
         })
@@ -107,34 +121,34 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Returns the first IPv4 address that the extra hosts in the spec assign to `host`.
-    pub fn extra_host(&self, store: &Store, host: &str) -> Option<Ipv4Addr> {
+    /// Returns the first address that the extra hosts in the spec assign to `host`, preferably an IPv4 address.
+    pub fn extra_host(&self, store: &Store, host: &str) -> Option<IpAddr> {
         // The next task of a service can run on any node.
         let node = self.node().map_or_else(|| store.nodes().next(), |node| store.node(node));
         let (status, entries) = (&node?.status, self.spec.container.hosts.iter());
-        let mut named =
-            entries.filter(|entry| entry.names.iter().any(|name| name.eq_ignore_ascii_case(host)));
-        named.find_map(|entry| match entry.address {
-            HostAddress::V4(address) => Some(address),
-            HostAddress::V6(_) => None,
-            HostAddress::Gateway => ipv4(status.data_path_addr).or(ipv4(status.number())),
-        })
+        let named = entries.filter(|entry| entry.names.iter().any(|name| name.eq_ignore_ascii_case(host)));
+        let addresses = named.map(|entry| match entry.address {
+            HostAddress::V4(address) => address.into(),
+            HostAddress::V6(address) => address.into(),
+            HostAddress::Gateway if status.data_path_addr.is_ipv4() => status.data_path_addr,
+            HostAddress::Gateway => status.number(),
+        });
+        addresses.min_by_key(IpAddr::is_ipv6)
     }
 
-    /// Fails if the source's node has only IPv6, unless `address` is that node's number.
-    pub fn check_ipv4(&self, store: &Store, address: Ipv4Addr) -> Result<(), ConnectionCheck> {
+    /// Fails if the source cannot use the IP version of `address`, unless `address` is the number of its node.
+    pub fn check_ip_version(&self, store: &Store, address: IpAddr) -> Result<(), ConnectionCheck> {
+        check_ipv6_is_on(store, address)?;
         let Some(node) = self.node().and_then(|node| store.node(node)) else { return Ok(()) };
-        let Node { status, description, .. } = &**node;
-        let has_ipv4 =
-            status.data_path_addr.is_ipv4() || description.addresses.iter().any(|own| !own.is_loopback());
-        if has_ipv4 || status.number() == address {
+        if address_like(node, address).is_some() || node.status.number() == address {
             return Ok(());
         }
+        let (name, version) = (&node.description.hostname, if address.is_ipv4() { "IPv4" } else { "IPv6" });
         Err(obstacle(
             "network",
-            format!("{} has no IPv4 address, so its tasks cannot reach {address}", description.hostname),
+            format!("{name} has no {version} address, so its tasks cannot reach {address}"),
             format!(
-                "connect to a service in a shared network, or run {} on a node with IPv4",
+                "connect to a service in a shared network, or run {} on a node with {version}",
                 self.service_name
             ),
         ))

@@ -1,7 +1,7 @@
 //! Finds in the store which node receives a connection, and at which of its frontends.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
@@ -11,13 +11,16 @@ use mesh_core::id::{NetworkId, NodeId, ServiceId};
 use mesh_core::object::{GATEWAY_NETWORK, Node, Service, Task};
 use mesh_core::port::{Protocol, PublishMode};
 use mesh_core::store::{Key, Store};
-use mesh_dataplane::desired::{EndpointId, TASK_CLIENT};
+use mesh_dataplane::desired::{self, EndpointId};
 use mesh_policy::Label;
 
-use super::source::{Source, ipv4, is_started};
+use super::source::{Source, address_like, check_ipv6_is_on, is_started};
 use super::{obstacle, overlap, unchecked};
 use crate::error::ApiError;
 use crate::observe::backends::Frontend;
+
+/// The source of a [`Caller::Client`] that is a task, in either IP version.
+pub const TASK_CLIENT: IpAddr = IpAddr::V4(desired::TASK_CLIENT);
 
 /// A TCP or UDP port. It is displayed as in a network policy rule: `80` or `53/udp`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -27,6 +30,11 @@ pub struct Port {
 }
 
 impl Port {
+    /// Returns the network policy rule for this port of `host`.
+    pub fn at(self, host: &str) -> String {
+        if host.contains(':') { format!("[{host}]:{self}") } else { format!("{host}:{self}") }
+    }
+
     fn is(self, number: NonZeroU16, protocol: Protocol) -> bool {
         self == Self { number: number.get(), udp: protocol == Protocol::Udp }
     }
@@ -38,16 +46,19 @@ impl fmt::Display for Port {
     }
 }
 
-/// Parses `HOST:PORT`, with an optional `/tcp` or `/udp`.
+/// Parses `HOST:PORT` or `[IPV6]:PORT`, with an optional `/tcp` or `/udp`.
 pub fn parse(text: &str) -> Result<(&str, Port), ApiError> {
     let parsed = || {
-        let (host, port) = text.split_once(':').filter(|(host, _)| !host.is_empty())?;
+        let (host, port) = text
+            .strip_prefix('[')
+            .map_or_else(|| text.split_once(':'), |rest| rest.split_once("]:"))
+            .filter(|(host, _)| !host.is_empty())?;
         let (number, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
         let number = number.parse::<NonZeroU16>().ok().filter(|_| matches!(protocol, "tcp" | "udp"))?;
         Some((host, Port { number: number.get(), udp: protocol == "udp" }))
     };
     parsed().ok_or_else(|| {
-        ApiError::field("target", format!("expected HOST:PORT or HOST:PORT/udp, got {text:?}"))
+        ApiError::field("target", format!("expected HOST:PORT, HOST:PORT/udp or [IPV6]:PORT, got {text:?}"))
     })
 }
 
@@ -58,8 +69,8 @@ pub enum Caller<'a> {
     Task(&'a Source<'a>),
     /// The client of a published port. The fields are those of the dataplane's `Counterpart::Client`.
     Client {
-        source: Ipv4Addr,
-        requested: Ipv4Addr,
+        source: IpAddr,
+        requested: IpAddr,
     },
     Gateway(EndpointId),
 }
@@ -142,7 +153,7 @@ fn unknown_service(source: &Source<'_>, host: &str) -> ConnectionCheck {
     obstacle("dns", detail, "meshctl service ls")
 }
 
-/// Returns the obstacle to report when `source` cannot resolve `host` to an IPv4 address.
+/// Returns the obstacle to report when `source` cannot resolve `host` to an address.
 pub fn unresolved(
     store: &Store,
     source: &Source<'_>,
@@ -175,12 +186,12 @@ pub fn in_networks<'a>(
     store: &'a Store,
     source: &'a Source<'a>,
     host: &str,
-    addresses: &[Ipv4Addr],
+    addresses: &[IpAddr],
     port: Port,
 ) -> Result<Option<Route<'a>>, ConnectionCheck> {
     let (mut frontends, mut found) = (Vec::new(), None);
-    for &address in addresses {
-        let ip = IpAddr::V4(address);
+    for &ip in addresses {
+        let IpAddr::V4(address) = ip else { continue };
         let attached = overlap::containing(store, source.networks.iter().copied(), ip);
         let other = || overlap::containing(store, store.networks().map(|network| network.id), ip);
         let Some(network) = attached.or_else(other) else { continue };
@@ -239,11 +250,11 @@ fn balancing_note(store: &Store, caller: &Source<'_>, service: &Service, port: P
     }
 }
 
-fn node_at(store: &Store, address: Ipv4Addr) -> Option<&Arc<Node>> {
+fn node_at(store: &Store, address: IpAddr) -> Option<&Arc<Node>> {
     let has_address = |node: &&Arc<Node>| {
-        [node.status.addr, node.status.data_path_addr, node.status.number()].contains(&address.into())
+        [node.status.addr, node.status.data_path_addr, node.status.number()].contains(&address)
     };
-    let reports_address = |node: &&Arc<Node>| node.description.addresses.contains(&address);
+    let reports_address = |node: &&Arc<Node>| node.description.all_addresses().any(|own| own == address);
     let nodes = store.nodes().filter(has_address).chain(store.nodes().filter(reports_address));
     nodes.min_by_key(|node| node.status.state.is_down_or_left())
 }
@@ -261,18 +272,27 @@ fn publisher<'a>(store: &'a Store, node: &Node, port: Port) -> Option<&'a Arc<Se
 }
 
 /// Returns the route from a client outside the cluster to the published port `port` of the service or node `host`. For
-/// a service, the route leads to the `leader` if every node has the port.
+/// a service, the route leads to the `leader` if every node has the port and the leader has the client's IP version.
 pub fn of_client<'a>(
     store: &'a Store,
     leader: NodeId,
-    client: Ipv4Addr,
+    client: IpAddr,
     host: &str,
     port: Port,
 ) -> Result<Route<'a>, ConnectionCheck> {
+    check_ipv6_is_on(store, client)?;
+    if host.parse().is_ok_and(|address: IpAddr| address.is_ipv4() != client.is_ipv4()) {
+        return Err(obstacle("network", format!("{client} and {host} have different IP versions"), ""));
+    }
     if let Some(service) = store.service_by_name(host) {
         let mut ports = service.endpoint.ports.iter();
         let is_host_mode = ports.any(|it| port.is(it.published, it.protocol) && it.mode == PublishMode::Host);
-        let node = node_of(store, store.service_tasks(service.id)).filter(|_| is_host_mode).unwrap_or(leader);
+        let node = node_of(store, store.service_tasks(service.id)).filter(|_| is_host_mode);
+        let is_usable =
+            |node: &&Arc<Node>| !node.status.state.is_down_or_left() && address_like(node, client).is_some();
+        let entry =
+            || store.node(leader).into_iter().chain(store.nodes()).find(is_usable).map(|node| node.id);
+        let node = node.or_else(entry).unwrap_or(leader);
         let other_nodes = (store.nodes().count() > 1).then(|| {
             format!("other nodes than {} can choose other backends; specify NODE:PORT", store.hostname(node))
         });
@@ -295,16 +315,16 @@ pub fn of_client<'a>(
 pub fn through_node<'a>(
     store: &'a Store,
     source: &Source<'_>,
-    address: Ipv4Addr,
+    address: IpAddr,
     port: Port,
-) -> Result<Option<(Route<'a>, Ipv4Addr)>, ConnectionCheck> {
+) -> Result<Option<(Route<'a>, IpAddr)>, ConnectionCheck> {
     let Some((node, service)) =
         node_at(store, address).and_then(|node| Some((node, publisher(store, node, port)?)))
     else {
         return Ok(None);
     };
     let own = source.node().filter(|own| *own != node.id).and_then(|own| store.node(own));
-    let requested = own.and_then(|own| ipv4(own.status.data_path_addr)).unwrap_or(address);
+    let requested = own.and_then(|own| address_like(own, address)).unwrap_or(address);
     let caller = Caller::Client { source: TASK_CLIENT, requested };
     Ok(Some((Route { caller, ..published(store, service, node.id, port, requested)? }, requested)))
 }
@@ -314,7 +334,7 @@ fn published<'a>(
     service: &'a Service,
     node: NodeId,
     port: Port,
-    client: Ipv4Addr,
+    client: IpAddr,
 ) -> Result<Route<'a>, ConnectionCheck> {
     let (name, ports) = (&service.spec.name, &service.endpoint.ports);
     let Some(found) = ports.iter().find(|known| port.is(known.published, known.protocol)) else {
@@ -337,8 +357,16 @@ fn published<'a>(
             format!("{name} uses the host network, so the node's firewall applies"),
         ));
     }
-    let requested =
-        store.node(node).and_then(|it| ipv4(it.status.data_path_addr)).unwrap_or(Ipv4Addr::UNSPECIFIED);
+    let own = store
+        .node(node)
+        .and_then(|it| address_like(it, client).or(client.is_ipv4().then(|| it.status.number())));
+    let requested = own.ok_or_else(|| {
+        obstacle(
+            "network",
+            format!("{} has no IPv6 address", store.hostname(node)),
+            "connect to a node that has one",
+        )
+    })?;
     let frontend = Frontend::Published { port: port.number, udp: port.udp };
     Ok(Route {
         description: format!("{name} publishes its port {} as {port}", found.target),

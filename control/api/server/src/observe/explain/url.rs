@@ -68,7 +68,7 @@ fn obstacle(check: &str, detail: String, fix: impl Into<String>) -> Stop {
 /// Returns whether `node` reports `address` as its own or as that of its router.
 fn has_address(node: &Node, address: IpAddr) -> bool {
     [Some(node.status.addr), node.status.nat_addr].contains(&Some(address))
-        || node.description.addresses.iter().any(|own| *own == address)
+        || node.description.all_addresses().any(|own| own == address)
         || node.description.engine.candidates.contains(&address)
 }
 

@@ -1,6 +1,6 @@
 //! Parses and evaluates the filters of API requests for network flows.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use mesh_abi::drop::DropReason;
@@ -57,7 +57,7 @@ impl FlowQuery {
         for (name, values) in ENUM_FILTERS {
             filters.check_values(name, values)?;
         }
-        filters.check_each("address", |text| Ipv4Addr::from_str(text).is_ok())?;
+        filters.check_each("address", |text| IpAddr::from_str(text).is_ok())?;
         filters.check_each("port", |text| u16::from_str(text).is_ok())?;
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(LIST_MAX).min(LIST_MAX);
         Ok(Self { filters, mode, requests: false, limit })
@@ -149,7 +149,7 @@ impl FlowQuery {
             && self.has("target", path.service.as_deref().unwrap_or_default())
             && self.has("kind", kind_name(path.kind))
             && self.has("protocol", flow_protocol_name(path.protocol))
-            && self.filters.any("address", |text| ends.iter().any(|end| text.parse() == Ok(*end.ip())))
+            && self.filters.any("address", |text| ends.iter().any(|end| text.parse() == Ok(end.ip())))
             && self.filters.any("port", |text| ends.iter().any(|end| text.parse() == Ok(end.port())))
     }
 

@@ -9,6 +9,7 @@ use imbl::ordmap::DiffItem;
 use mesh_core::assignment::{AssignmentSet, GatewayView, ServiceView};
 use mesh_core::id::{SecretId, ServiceId};
 use mesh_core::object::{CertificateView, EndpointId, GATEWAY_NETWORK};
+use mesh_dataplane::desired::{TASK_CLIENT, ipv6_address};
 use mesh_policy::Label;
 use mesh_proxy::forward::Upstream;
 use mesh_proxy::gateway::protocol::{Certificate, Secret, Service, Settings, Table};
@@ -102,6 +103,7 @@ impl GatewayRenderer {
             trusted_proxies: view.trusted_proxies.clone(),
             proxy_protocol: view.proxy_protocol,
             nodes: if view.trusted_proxies.is_empty() { Vec::new() } else { node_addresses(set) },
+            task_client: set.settings.ipv6.map(|seed| ipv6_address(seed, TASK_CLIENT).into()),
             challenges: set.challenges.clone().into_iter().collect(),
             ..Settings::default()
         };
@@ -119,7 +121,7 @@ fn node_addresses(set: &AssignmentSet) -> Vec<IpAddr> {
     let gateways = set.networks.get(&GATEWAY_NETWORK).into_iter().flat_map(|it| it.gateways.keys());
     let claimed = gateways
         .filter_map(|node| set.peers.get(node))
-        .flat_map(|peer| peer.addresses.iter().copied().map(IpAddr::V4).chain([peer.address]));
+        .flat_map(|peer| peer.addresses.iter().copied().chain([peer.address]));
     set.peers.values().filter(|peer| !peer.is_unproven).map(|peer| peer.address).chain(claimed).collect()
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mesh_core::assignment::PeerView;
 use mesh_core::id::{NodeId, TaskId};
 use mesh_core::object::EndpointId;
 use mesh_dataplane::Reachability;
@@ -95,7 +96,7 @@ fn host_mode_port_is_guarded_only_on_nodes_with_tasks() {
         PeerView { addresses: vec![[8, 8, 8, 8].into()], ..PeerView::at([192, 0, 2, 11].into()) };
     peers.insert(samples::facts().node.id, behind_nat);
     let expected = [[8, 8, 8, 8], [9, 9, 9, 9], [192, 0, 2, 11], [192, 0, 2, 12]];
-    assert_eq!(guarded(&set), [Some(expected.map(std::net::Ipv4Addr::from).into())]);
+    assert_eq!(guarded(&set), [Some(expected.map(IpAddr::from).into())]);
 }
 
 #[test]
