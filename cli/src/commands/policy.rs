@@ -37,10 +37,11 @@ pub enum Verb {
                         meshctl explain https://shop.example.com/cart\n  \
                         meshctl explain 203.0.113.7 https://shop.example.com/admin\n  \
                         meshctl explain app db:5432\n  meshctl explain app api.example.com:443\n  \
-                        meshctl explain 203.0.113.7 web:8080\n  meshctl explain app.1 10.248.1.9:53/udp"
+                        meshctl explain 203.0.113.7 web:8080\n  meshctl explain 2001:db8::7 web:8080\n  \
+                        meshctl explain app.1 10.248.1.9:53/udp"
 )]
 pub struct ExplainArgs {
-    /// Source of the connection: a service, a job, a task, or the IPv4 address of a task or external client. A URL
+    /// Source of the connection: a service, a job, a task, or the IP address of a task or external client. A URL
     /// needs no source
     #[arg(value_name = "SOURCE|URL")]
     source: String,
