@@ -122,14 +122,19 @@ const RETURN: u16 = 0x06;
 const ETHER_TYPE: u32 = 0xffff_f000;
 
 /// Returns a filter equivalent to tcpdump's `port N`. Non-first fragments carry no ports and do not match, and neither
-/// do IPv6 packets with an extension header.
-fn port_filter(port: u32) -> [SockFilter; 18] {
+/// do IPv6 packets with another extension header than the fragment header.
+fn port_filter(port: u32) -> [SockFilter; 23] {
     let [tcp, udp] = [mesh_abi::conntrack::TCP, mesh_abi::conntrack::UDP].map(u32::from);
     let instructions = [
         (LOAD_HALF, 0, 0, ETHER_TYPE),
-        (JUMP_IF_EQUAL, 0, 3, 0x86dd),
+        (JUMP_IF_EQUAL, 0, 8, 0x86dd),
         (SET_HEADER_LENGTH, 0, 0, 40),
         (LOAD_BYTE, 0, 0, 6),
+        (JUMP_IF_EQUAL, 0, 10, 44),
+        (SET_HEADER_LENGTH, 0, 0, 48),
+        (LOAD_HALF, 0, 0, 42),
+        (JUMP_IF_ANY_BIT, 14, 0, 0xfff8),
+        (LOAD_BYTE, 0, 0, 40),
         (JUMP, 0, 0, 5),
         (JUMP_IF_EQUAL, 0, 11, 0x0800),
         (LOAD_HALF, 0, 0, 6),

@@ -147,14 +147,19 @@ impl Devices {
     /// Adds the routes through which host processes reply to connections from tasks. These connections come from
     /// 169.254.53.55 (`TASK_CLIENT`) or its IPv6 form. The kernel removes the routes together with the veth pair of
     /// [`Self::add_host`].
-    pub async fn route_to_tasks(&self, node: &LocalNode) -> Result<(), DeviceError> {
+    pub async fn route_to_tasks(
+        &self,
+        node: &LocalNode,
+        ipv6_source: Option<Ipv6Addr>,
+    ) -> Result<(), DeviceError> {
         if let IpAddr::V4(source) = node.data_path_addr {
             self.netlink.set_priority_route(TASK_CLIENT.into(), interface_names::HOST, source).await?;
         }
         if let Some(address) = node.ipv6.map(|seed| ipv6_address(seed, TASK_CLIENT.into()))
-            && ipv6::enable(self.netlink.netns(), interface_names::HOST)?
+            && ipv6::is_permitted(self.netlink.netns())
         {
-            self.netlink.set_ipv6_priority_route(address, interface_names::HOST).await?;
+            ipv6::enable(self.netlink.netns(), interface_names::HOST)?;
+            self.netlink.set_ipv6_priority_route(address, interface_names::HOST, ipv6_source).await?;
         }
         Ok(())
     }

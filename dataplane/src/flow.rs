@@ -13,7 +13,7 @@ mod task_sockets;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use mesh_abi::conntrack::{ICMP, Kind, State, TCP, Tuple, UDP};
-use mesh_abi::ipv6::{Ends, Settings};
+use mesh_abi::ipv6::{Ends, Settings, is_handle};
 use mesh_abi::proxy::{PROXY_ENDPOINT, PROXY_VNI};
 use serde::Serialize;
 
@@ -222,6 +222,14 @@ struct Addresses {
 }
 
 impl Addresses {
+    /// Returns `None` if the handles in `tuple` were computed with other `settings`, because IPv6 was turned on or off.
+    fn of(tuple: &Tuple, settings: Settings, ends: Ends) -> Option<Self> {
+        let is_known = |short| {
+            !is_handle(short) || [ends.outside, ends.node].iter().any(|end| settings.shorten(end) == short)
+        };
+        (!ends.is_set() || (is_known(tuple.src) && is_known(tuple.dst))).then_some(Self { settings, ends })
+    }
+
     fn source(&self, tuple: &Tuple) -> SocketAddr {
         SocketAddr::new(self.settings.widen(tuple.src, &self.ends), tuple.sport.get())
     }

@@ -253,7 +253,9 @@ impl Reconciler {
         let Some(state) = self.applied.borrow().state.clone() else { return Vec::new() };
         let netlink = self.devices.netlink();
         let sysctls = set_host_sysctls(netlink.netns()).map_err(DataplaneError::from);
-        let route = self.devices.route_to_tasks(&state.node).await.map_err(Into::into);
+        let mut uplinks = self.cached_interfaces.iter().flat_map(|known| known.uplinks.values());
+        let source = uplinks.find_map(|uplink| uplink.ipv6_addresses.first().copied());
+        let route = self.devices.route_to_tasks(&state.node, source).await.map_err(Into::into);
         let rule = netlink
             .restrict_port_to_root(Some(state.node.data_path_port), &state.node.uplinks)
             .await

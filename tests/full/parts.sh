@@ -120,7 +120,7 @@ lab_part gateway-updates gateway gateway_updates::
 lab_part gateway-clients gateway gateway_clients::
 lab_part gateway gateway gateway
 lab_part requests requests grpc:: requests::
-lab_part ipv6 requests ipv6::
+lab_part ipv6 ipv6 ipv6::
 lab_part dashboard browser dashboard::
 lab_part status clients status:: status_faults::loss_
 lab_part status-machines browser status_faults::faults_of_machines

@@ -39,6 +39,7 @@ fn wait_for_output(lab: &Lab, command: &str, expected: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs dnsmasq; run with `make test-full PARTS=ipv6`"]
 fn sshd_and_dns_server_see_ipv6_client_at_every_node() {
     let (lab, dir) = (Lab::up("ipv6srv", 3), TempDir::new().unwrap());
     on(&lab, "n3", "echo 1 | tee /proc/sys/net/ipv6/conf/*/disable_ipv6").ok();
@@ -122,6 +123,11 @@ fn tools_show_ipv6_addresses_and_server_on_ipv4_is_translated() {
             on(&lab, "client", "curl -sS -m 1 --noproxy '*' 'http://[2001:db8::11]:8081'").code == 0;
         assert_eq!([reached, lab.ctl(&["explain", CLIENT, "old:8081"]).code == 0], [is_allowed; 2], "{rule}");
     }
+
+    lab.must("service update -q --label-add mesh.allow=none direct");
+    lab.wait_converged();
+    let from_node = on(&lab, "n1", "curl -sS -m 1 --noproxy '*' 'http://[2001:db8::12]:8083'");
+    assert_eq!([from_node.code, get(2, 8083).code], [7, 0]);
 
     let task = lab.running("web").remove(0);
     let _server = lab.client(|| std::net::TcpListener::bind("[::]:9000").unwrap());

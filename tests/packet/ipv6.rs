@@ -126,6 +126,10 @@ fn internet_and_metadata_rules_judge_the_embedded_address() {
     assert_eq!(private.map(|far| reaches(&mut world, far)), [true; 4]);
     world.configure(BLOCK_METADATA);
     assert_eq!(private.map(|far| reaches(&mut world, far)), [true, false, false, false]);
+    assert_eq!(
+        ["fd00:42::12", "64:ff9b:1::169.254.169.254"].map(|far| reaches(&mut world, far)),
+        [true, false]
+    );
     world.configure(0);
     restrict(&mut world, Label::Egress, "internet");
     assert_eq!(private.map(|far| reaches(&mut world, far)), [false; 4]);
@@ -193,6 +197,28 @@ fn colliding_address_neither_joins_nor_disturbs_a_flow() {
     let reply = udp(FAR, &format!("{NODE}:{}", u16::from_be_bytes([sent[54], sent[55]])));
     world.uplink(&from(reply.clone(), &second)).passed();
     world.uplink(&from(reply, &first)).bytes_to(BOB_IF);
+}
+
+#[test]
+fn error_cannot_carry_data_to_colliding_address() {
+    let mut world = dual_stack();
+    let [first, second] = colliding_addresses();
+    assert!(leaves(&mut world, &to(udp(BOB_PORT, FAR), &first)));
+    let unreachable = error("10.0.1.11", "9.9.9.9", 3, 3, 0, &from(udp(FAR, BOB_PORT), &first));
+    assert!(leaves(&mut world, &to(unreachable.clone(), &first)));
+    assert!(!leaves(&mut world, &to(unreachable, &second)));
+}
+
+#[test]
+fn error_from_invalid_address_reaches_no_task() {
+    let mut world = dual_stack();
+    world.uplink(&udp(FROM, PUBLISHED)).bytes_to(BOB_IF);
+    for (source, is_delivered) in
+        [("fe80::1", true), ("::1", false), (&*address("10.0.1.10").to_string(), false)]
+    {
+        let unreachable = from(error(CLIENT, NODE, 3, 3, 0, &udp(PUBLISHED, FROM)), source);
+        assert_eq!(world.uplink(&unreachable).output.cb[..2] == [2, BOB_IF], is_delivered, "{source}");
+    }
 }
 
 #[test]

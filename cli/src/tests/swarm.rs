@@ -26,7 +26,9 @@ async fn init_prints_join_and_unlock_instructions() {
         daemon.meshctl(&["swarm", "init", "--autolock", "--cert-expiry", "720h"]).await,
         "Swarm initialized: current node (n1id) is now a manager.\n\
          Encryption between nodes is off, because this node advertises a private address.\n\
-         If the network is not trusted, run 'meshctl swarm update --encryption on'.\n\n\
+         If the network is not trusted, run 'meshctl swarm update --encryption on'.\n\
+         IPv6 is off, because a node with a private IPv4 address can have a public IPv6 address.\n\
+         To open published ports on IPv6 too, run 'meshctl swarm update --ipv6 on'.\n\n\
          To add a worker to this swarm, run the following command:\n\n    \
          meshctl swarm join --token SWMTKN-1-w 192.0.2.11:2377\n\n\
          To add a manager to this swarm, run 'meshctl swarm join-token manager' and follow the instructions.\n\n\

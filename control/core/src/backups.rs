@@ -173,8 +173,13 @@ pub fn request_run(store: &Store, trigger: Trigger, now: Timestamp) -> Result<(u
 
 impl Store {
     /// Returns whether the item with this [name](Item::name) has been saved completely at least once.
-    pub fn has_backup(&self, name: &str) -> bool {
+    pub(crate) fn has_backup(&self, name: &str) -> bool {
         self.backups().is_some_and(|it| it.saved.contains_key(name))
+    }
+
+    /// Returns whether the present data of the cluster volume `name` has a backup.
+    pub fn can_restore(&self, name: &str) -> bool {
+        self.saved_at(&Item::Volume { name: name.to_owned(), host: None }).is_some()
     }
 
     /// Returns the time of the last backup of `item`, a volume. A backup of an earlier volume with its name does not count.

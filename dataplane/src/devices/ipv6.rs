@@ -28,8 +28,8 @@ pub fn lacks_ipv6(netns: &Netns) -> bool {
     read(netns, "all", "disable_ipv6").is_none()
 }
 
-/// Returns whether the owner of the namespace permits IPv6 in it.
-fn is_permitted(netns: &Netns) -> bool {
+/// Returns whether the host's administrator permits IPv6.
+pub(super) fn is_permitted(netns: &Netns) -> bool {
     read(netns, "all", "disable_ipv6") == Some(false)
 }
 
@@ -37,15 +37,11 @@ pub(super) fn disable(netns: &Netns, device: &str) -> Result<(), SysctlError> {
     sysctl::write_existing(netns, &[(&key(device, "disable_ipv6"), "1")])
 }
 
-/// Enables IPv6 on `device`, without a link-local address or router solicitations. Returns `false` and changes nothing
-/// if the namespace does not permit IPv6.
-pub(super) fn enable(netns: &Netns, device: &str) -> Result<bool, SysctlError> {
-    if !is_permitted(netns) {
-        return Ok(false);
-    }
+/// Enables IPv6 on `device`, without a link-local address or router solicitations.
+pub(super) fn enable(netns: &Netns, device: &str) -> Result<(), SysctlError> {
     let [mode, advertisements, disabled] =
         ["addr_gen_mode", "accept_ra", "disable_ipv6"].map(|it| key(device, it));
-    sysctl::write_existing(netns, &[(&mode, "1"), (&advertisements, "0"), (&disabled, "0")]).map(|()| true)
+    sysctl::write_existing(netns, &[(&mode, "1"), (&advertisements, "0"), (&disabled, "0")])
 }
 
 /// Creates a veth pair that inherits IPv6 forwarding, which `bpf_fib_lookup` requires of its input interface. The host
@@ -61,8 +57,8 @@ pub(super) async fn add_forwarding_veth(netlink: &Netlink, veth: &Veth<'_>) -> R
     Ok(added?)
 }
 
-/// Returns the address of a task's interface, if the default route uses it. A task that has turned IPv6 off counts as
-/// having the `wanted` address, so that it is left alone.
+/// Returns the address of a task's interface, if the default route uses it. Without IPv6 in the kernel, the
+/// interface counts as having the `wanted` address, so that it is left alone.
 pub(super) async fn observe(
     inside: &Netlink,
     link: &Link,
@@ -71,7 +67,7 @@ pub(super) async fn observe(
     let addresses = inside.reachable_ipv6_addresses(link.index).await?;
     Ok(match wanted {
         None => addresses.first().copied(),
-        Some(_) if !is_permitted(inside.netns()) => wanted,
+        Some(_) if lacks_ipv6(inside.netns()) => wanted,
         Some(address) => {
             let is_routed = inside.ipv6_routes().await?.contains(&Route::default_via(ROUTER, &link.name));
             wanted.filter(|_| is_routed && addresses.contains(&address))
@@ -83,9 +79,12 @@ pub(super) async fn observe(
 pub(super) async fn configure(inside: &Netlink, device: &EndpointDevice) -> Result<(), DeviceError> {
     let name = device.inside.as_str();
     let Some(address) = device.ipv6_address else { return Ok(disable(inside.netns(), name)?) };
-    if !enable(inside.netns(), name)? {
+    if lacks_ipv6(inside.netns()) {
         return Ok(());
     }
+    // The namespace may start with IPv6 disabled, because of the kernel's command line or Docker before version 26.
+    sysctl::write_existing(inside.netns(), &[(&key("lo", "disable_ipv6"), "0")])?;
+    enable(inside.netns(), name)?;
     inside.add_address(name, IpAddr::V6(address).into()).await?;
     // Keep a running task's outgoing connections on the interface that had the default route.
     if !device.dns_route

@@ -374,7 +374,8 @@ impl Timeouts<'_> {
         let may_expire_early =
             if flow.kind == Kind::Remote as u8 { self.under_pressure } else { self.tasks_loaded };
         let exists = |id: u32| self.state.is_none_or(|state| state.endpoints.contains_key(&id));
-        if self.tasks_loaded && may_be_abandoned(flow, suspects_fakes, exists) {
+        let is_cut_off = flow.ends.is_set() && self.state.is_some_and(|state| state.node.ipv6.is_none());
+        if is_cut_off || (self.tasks_loaded && may_be_abandoned(flow, suspects_fakes, exists)) {
             PRESSURE_TIMEOUT
         } else if !(ending && (flow.is_over() || may_expire_early)) {
             idle_limit(key.protocol, flow.state, flow.flags)

@@ -62,8 +62,6 @@ pub(super) struct Stored {
     pub target: EndpointId,
     /// The hash of the service against whose share of the log the event counts.
     owner: u8,
-    /// Whether the event is about IPv6, and IPv6 was on at its time.
-    had_ipv6: bool,
 }
 
 /// A bounded history of flow events, with the names that their IDs had at the time.
@@ -102,6 +100,11 @@ impl History {
         }
     }
 
+    /// Remembers the IPv6 settings, which are needed for events from before they were applied or after they are gone.
+    pub(super) fn follow_settings(&mut self, applied: &Applied) {
+        self.ipv6 = Some(applied.ipv6_settings()).filter(Settings::is_enabled).unwrap_or(self.ipv6);
+    }
+
     /// Stores an event. Its owner is the caller's service, or the called service if the caller is not a task.
     pub(super) fn push(&mut self, raw: Raw, target: EndpointId, applied: &Applied) -> Stored {
         let endpoint = |id| {
@@ -115,9 +118,7 @@ impl History {
         let caller = self.endpoints.keep(raw.opener, raw.at, endpoint);
         let owner = caller.map_or(raw.service.to_le_bytes()[0], |(_, owner)| *owner);
         let is_success = raw.event == Event::New as u8 || raw.event == Event::Closed as u8;
-        let ipv6 = raw.ends.is_set().then(|| applied.ipv6_settings()).filter(Settings::is_enabled);
-        self.ipv6 = ipv6.unwrap_or(self.ipv6);
-        let stored = Stored { raw, target, owner, had_ipv6: ipv6.is_some() };
+        let stored = Stored { raw, target, owner };
         if is_success { &mut self.successes } else { &mut self.failures }.push(stored);
         stored
     }
@@ -125,8 +126,11 @@ impl History {
     /// Decodes an event and adds its names. Returns `None` if the event is not meant to be shown.
     pub(super) fn decode(&self, stored: &Stored) -> Option<FlowRecord> {
         let endpoint = |id| self.endpoints.get(id).map(|(endpoint, _)| endpoint);
-        let settings = if stored.had_ipv6 { self.ipv6 } else { Settings::default() };
-        record::decode(stored, settings, self.services.get(stored.raw.service).cloned(), endpoint)
+        let decode = |settings| {
+            record::decode(stored, settings, self.services.get(stored.raw.service).cloned(), endpoint)
+        };
+        // While IPv6 is off, the programs compute the short forms of a dropped packet with the default settings.
+        decode(self.ipv6).or_else(|| decode(Settings::default()))
     }
 
     /// Returns the events for which `wanted` returns `true`, oldest first, and the reasons why some may be missing.

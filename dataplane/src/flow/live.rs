@@ -52,7 +52,7 @@ fn read(key: &FlowKey, flow: &Flow, applied: &Applied, now: u64) -> Option<LiveF
     {
         return None;
     }
-    let addresses = Addresses { settings: applied.ipv6_settings(), ends: flow.ends };
+    let addresses = Addresses::of(&key.tuple, applied.ipv6_settings(), flow.ends)?;
     let path = FlowPath {
         protocol: Some(FlowProtocol::of(key.protocol)).filter(|protocol| protocol.has_ports())?,
         kind: super::kind(flow.kind)?,

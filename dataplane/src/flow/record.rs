@@ -102,6 +102,7 @@ impl Reader {
     /// Moves up to [`BATCH`] records from `ring` to the history and the subscribers. Returns the number of records.
     fn read_batch(&mut self, ring: &mut RingBuf<MapData>) -> usize {
         let (applied, is_watched) = (self.applied.borrow().clone(), self.live.receiver_count() != 0);
+        self.history.follow_settings(&applied);
         let mut taken = 0;
         while taken < BATCH
             && let Some(item) = ring.next()
@@ -150,7 +151,7 @@ pub(super) fn decode<'a>(
     if !protocol.has_ports() && raw.reason == 0 {
         return None;
     }
-    let addresses = Addresses { settings, ends: raw.ends };
+    let addresses = Addresses::of(&raw.original, settings, raw.ends)?;
     let path = FlowPath {
         protocol,
         kind: super::kind(raw.kind)?,

@@ -77,11 +77,17 @@ impl Netlink {
             .map_err(|error| NetlinkError::new(format!("add route {address} dev {link} src {source}"), error))
     }
 
-    /// Does the work of [`Self::set_priority_route`] for IPv6, without a preferred source address.
-    pub async fn set_ipv6_priority_route(&self, address: Ipv6Addr, link: &str) -> Result<(), NetlinkError> {
+    /// Does the work of [`Self::set_priority_route`] for IPv6.
+    pub async fn set_ipv6_priority_route(
+        &self,
+        address: Ipv6Addr,
+        link: &str,
+        source: Option<Ipv6Addr>,
+    ) -> Result<(), NetlinkError> {
         let route = Route::on_link(IpAddr::V6(address).into(), link);
         let mut message = self.message(&route).await?;
         message.attributes.push(RouteAttribute::Table(LOCAL_TABLE));
+        message.attributes.extend(source.map(|source| RouteAttribute::PrefSource(source.into())));
         let added = self.handle.route().add(message).replace().execute().await;
         added.map_err(|error| NetlinkError::new(format!("add {route}"), error))
     }

@@ -70,26 +70,23 @@ impl Address {
             == 0
     }
 
-    /// Returns the IPv4 address that this address stands for in the NAT64 prefix 64:ff9b::/96 (RFC 6052).
+    /// Returns the IPv4 address that this address stands for in a NAT64 prefix of 96 bits: 64:ff9b::/96 (RFC 6052), or
+    /// one in 64:ff9b:1::/48 (RFC 8215).
     #[inline(always)]
     pub const fn embedded(&self) -> Option<Be32> {
-        if self.has_prefix([Be32::new(0x0064_ff9b), Be32::ZERO, Be32::ZERO]) {
-            Some(self.words[3])
-        } else {
-            None
-        }
+        if self.words[0].get() == 0x0064_ff9b { Some(self.words[3]) } else { None }
     }
 
     /// Returns the IPv4 address whose restrictions also apply to this destination: the embedded address, or
-    /// 169.254.169.254 for the metadata services of AWS, Google, Linode, Oracle and Scaleway.
+    /// 169.254.169.254 for the metadata services of AWS (with EKS), Google, Linode, Oracle and Scaleway.
     #[inline(always)]
     pub const fn restricted_as(&self) -> Option<Be32> {
-        match self.words[0].get() {
-            0xfd00_0ec2 | 0xfd20_00ce | 0xfd00_a9fe | 0xfd00_00c1 | 0xfd00_0042
-                if self.words[1].get() << 16 == 0 && self.words[2].raw() == 0 =>
-            {
-                Some(Be32::new(0xa9fe_a9fe))
-            }
+        match [self.words[0].get(), self.words[1].get(), self.words[2].get(), self.words[3].get()] {
+            [0xfd00_0ec2, 0, 0, 0x254 | 0x23]
+            | [0xfd20_00ce, 0, 0, 0x254]
+            | [0xfd00_a9fe, 0xa9fe_0000, 0, 1]
+            | [0xfd00_00c1, 0, 0, 0xa9fe_a9fe]
+            | [0xfd00_0042, 0, 0, 0x42] => Some(Be32::new(0xa9fe_a9fe)),
             _ => self.embedded(),
         }
     }

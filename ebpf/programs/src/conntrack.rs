@@ -4,6 +4,7 @@
 
 mod budgets;
 mod egress_ports;
+pub mod ends;
 pub mod expiry;
 pub mod flow_cache;
 pub mod meter;
@@ -34,7 +35,7 @@ use crate::packet::verdict::count;
 use crate::packet::{ACK, FIN, Header, Packet, PacketKind, RST, SYN};
 use crate::scratch::Scratch;
 use crate::shared::{Shared, store};
-use crate::{allowances, edges, ipv6, scratch};
+use crate::{allowances, edges, scratch};
 
 /// Return value of [`claim`] if it has created the conntrack entry. Any other value is an error.
 const CREATED: i32 = 0;
@@ -416,7 +417,7 @@ extern "C" fn open_flow(
         return 1;
     };
     let skb = Skb(skb);
-    ipv6::set_ends(key, flow);
+    ends::set_ends(key, flow);
     edges::count_first_packet(skb, header, key, flow);
     store!(flow, seen = now, created = (now / SECOND) as u32);
     // A mid-stream segment has an acknowledgement number. Its connection is already open, so it is not blocked.
@@ -553,7 +554,7 @@ fn insert_forward(skb: Skb, key: &FlowKey, flow: &Shared<Flow>, now: u64) {
 pub fn remember_remote(packet: &Packet, key: &FlowKey, backend: u32, service: u32, now: u64) {
     let Ok(Scratch { flow, .. }) = scratch::get() else { return };
     flow.set(Flow { number: packet.ack, ..Flow::remote(key, backend, service, now) });
-    ipv6::set_ends(key, flow);
+    ends::set_ends(key, flow);
     allowances::admit_flow(key, flow);
     let _ = opening(Kind::Remote as u8).insert(key, flow, u64::from(BPF_ANY));
 }

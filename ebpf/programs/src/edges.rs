@@ -41,7 +41,11 @@ const TCP_AT: usize = 34;
 const IPV6_TCP_AT: u32 = 54;
 
 /// Initial counters of a new edge. This is a static because the value is too large for the BPF stack.
-static ZERO: EdgeCounters = EdgeCounters { counts: [0; COUNTERS], latency: [[0; STEPS]; OCTAVES], address: Address { words: [Be32::ZERO; 4] } };
+static ZERO: EdgeCounters = EdgeCounters {
+    counts: [0; COUNTERS],
+    latency: [[0; STEPS]; OCTAVES],
+    address: Address { words: [Be32::ZERO; 4] },
+};
 static NO_TRAFFIC: TaskCounters = TaskCounters { counts: [0; 3] };
 
 /// Counts a packet of a tracked flow on the slow path. Call this before the packet changes the flow's state.
@@ -76,7 +80,8 @@ extern "C" fn observe_packet(
     let observed = &scratch.observed;
     store!(observed, direction = 0);
     let is_counted = is_enabled()
-        && (key.protocol == UDP || (key.protocol == TCP && header.kind == PacketKind::Transport && header.l4 <= IPV6_TCP_AT))
+        && (key.protocol == UDP
+            || (key.protocol == TCP && header.kind == PacketKind::Transport && header.l4 <= IPV6_TCP_AT))
         && flow.get().kind != Kind::Remote as u8
         && flow.get().kind != Kind::ToProxy as u8
         && flow.get().kind != Kind::FromProxy as u8

@@ -35,7 +35,7 @@ use mesh_abi::policy::{PolicyQuery, QUERY_OFFSET, UNKNOWN_ENDPOINT};
 use mesh_abi::{Be16, counter::Path, drop::DropReason, probe::CHECK_VNI};
 
 use crate::conntrack::{expiry, flow_cache, records};
-use crate::ipv6::Known;
+use crate::ipv6::{self, Known};
 use crate::maps::PAUSED_UNTIL;
 use crate::packet::early_fragments;
 use crate::packet::skb::{Skb, now};
@@ -196,9 +196,13 @@ pub fn fragment_replay(ctx: TcContext) -> i32 {
 #[classifier]
 pub fn policy_verdict(ctx: TcContext) -> i32 {
     let skb = Skb(ctx.skb.skb);
-    let Ok(Scratch { addresses, query, .. }) = scratch::get() else { return UNKNOWN_ENDPOINT.cast_signed() };
+    let (Ok(Scratch { query, .. }), Some(addresses)) = (scratch::get(), ipv6::addresses()) else {
+        return UNKNOWN_ENDPOINT.cast_signed();
+    };
     // SAFETY: only this program uses the query, which has no padding and is valid for any bit pattern.
-    if !skb.load_into(QUERY_OFFSET as u32, unsafe { &mut *query.as_ptr().cast::<[u8; size_of::<PolicyQuery>()]>() }) {
+    if !skb.load_into(QUERY_OFFSET as u32, unsafe {
+        &mut *query.as_ptr().cast::<[u8; size_of::<PolicyQuery>()]>()
+    }) {
         return UNKNOWN_ENDPOINT.cast_signed();
     }
     // SAFETY: nothing writes to the query any more.

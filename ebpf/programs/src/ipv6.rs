@@ -2,18 +2,19 @@
 //!
 //! The rest of the programs see only short forms. Code that needs a full address calls [`widen`].
 
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::PerCpuArray;
 use mesh_abi::Be32;
 use mesh_abi::addressing::TASK_CLIENT;
 use mesh_abi::budget::Owner;
-use mesh_abi::conntrack::{Flow, FlowKey, Kind};
-use mesh_abi::drop::DropReason;
-use mesh_abi::ipv6::{Address, Ends, Settings, is_handle};
+use mesh_abi::ipv6::{Address, Settings, is_handle};
 
-use crate::conntrack::tables::find;
 use crate::maps::CONFIG;
-use crate::packet::{Header, Packet};
-use crate::scratch;
 use crate::shared::{Shared, store};
+
+/// Is used under the same rules as [`crate::scratch`].
+#[map]
+static IPV6_SCRATCH: PerCpuArray<Addresses> = PerCpuArray::with_max_entries(1, 0);
 
 /// An address in both of its forms.
 #[repr(C)]
@@ -26,14 +27,20 @@ pub struct Known {
 /// The addresses that [`widen`] knows. They are meaningful only while an IPv6 packet is processed.
 #[repr(C)]
 pub struct Addresses {
-    /// The source in [`Header::tuple`] before NAT.
+    /// The source in the packet's tuple before NAT.
     pub source: Shared<Known>,
-    /// The destination in [`Header::tuple`] before NAT.
+    /// The destination in the packet's tuple before NAT.
     pub destination: Shared<Known>,
     /// The address of the node that NAT writes into the packet.
     pub node: Shared<Known>,
     /// The last result of [`widen`] that has the tasks' prefix.
     inside: Shared<Known>,
+}
+
+/// Returns this CPU's addresses. The lookup cannot fail, but the verifier requires the check.
+#[inline(always)]
+pub fn addresses() -> Option<&'static Addresses> {
+    IPV6_SCRATCH.get(0)
 }
 
 /// Returns the cluster's settings, or `None` if IPv6 is off.
@@ -73,15 +80,15 @@ extern "C" fn shorten_address(known: *const Shared<Known>, may_be_task: u32) -> 
 /// Makes `address` the node's address for NAT, and returns its handle.
 #[inline(always)]
 pub fn set_node(address: &Address) -> Be32 {
-    let Ok(scratch) = scratch::get() else { return Be32::ZERO };
-    store!(&scratch.addresses.node, full = *address);
-    shorten(&scratch.addresses.node, false)
+    let Some(Addresses { node, .. }) = addresses() else { return Be32::ZERO };
+    store!(node, full = *address);
+    shorten(node, false)
 }
 
 /// Returns the full form of an address of the current packet or its flow. The next call may overwrite the result.
 #[inline(always)]
 pub fn widen(short: Be32) -> Option<&'static Address> {
-    let Addresses { source, destination, node, inside } = &scratch::get().ok()?.addresses;
+    let Addresses { source, destination, node, inside } = addresses()?;
     let known = if !is_handle(short) {
         store!(inside, full = settings()?.task_address(short));
         inside
@@ -120,63 +127,4 @@ pub fn restricted_as(short: Be32) -> Be32 {
 #[inline(never)]
 extern "C" fn restricting_address(short: u32) -> u32 {
     widen(Be32::from_raw(short)).and_then(Address::restricted_as).map_or(short, Be32::raw)
-}
-
-/// Fails if the packet's key belongs to a flow with other full addresses. Otherwise makes the flow's addresses known to
-/// [`widen`]. `is_reversed` selects the key of the opposite direction. Does nothing for an IPv4 packet.
-#[inline(always)]
-pub fn join_flow(packet: &Packet, is_reversed: bool) -> Result<(), DropReason> {
-    if packet.is_ipv6() && compare_ends(packet.header, is_reversed.into()) != 0 {
-        return Err(DropReason::HandleCollision);
-    }
-    Ok(())
-}
-
-/// Implements [`join_flow`] as a BPF global function. Returns 0 on success.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn compare_ends(header: *const Header, is_reversed: u32) -> i32 {
-    // SAFETY: the only caller, `join_flow`, passes a reference.
-    let (Some(header), Ok(scratch)) = (unsafe { header.as_ref() }, scratch::get()) else { return 1 };
-    let tuple = if is_reversed == 0 { header.tuple } else { header.tuple.reversed() };
-    let Some(flow) = find(&FlowKey::new(header.vni, tuple, header.protocol)) else { return 0 };
-    let ends = ends(flow);
-    let is_end = |known: &Shared<Known>| {
-        !is_handle(known.get().short) || full(known).equals(&ends.outside) || full(known).equals(&ends.node)
-    };
-    if !(ends.is_set() && is_end(&scratch.addresses.source) && is_end(&scratch.addresses.destination)) {
-        return 1;
-    }
-    set_node(&ends.node);
-    0
-}
-
-/// Returns the full addresses of `flow`.
-#[inline(always)]
-pub fn ends(flow: &Shared<Flow>) -> &Ends {
-    // SAFETY: the field lives as long as `flow`, and is written only before the entry is inserted.
-    unsafe { &(*flow.as_ptr()).ends }
-}
-
-/// Stores the full addresses in the new entry `flow`, if the packet that opens the flow `key` is IPv6.
-#[inline(always)]
-pub fn set_ends(key: &FlowKey, flow: &Shared<Flow>) {
-    if is_handle(key.tuple.dst) {
-        store_ends(flow);
-    }
-}
-
-/// Implements [`set_ends`] as a BPF global function. The return value has no meaning.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn store_ends(flow: *const Shared<Flow>) -> i32 {
-    // SAFETY: the only caller, `set_ends`, passes a reference.
-    let (Some(flow), Ok(scratch)) = (unsafe { flow.as_ref() }, scratch::get()) else { return 1 };
-    let Addresses { source, destination, node, .. } = &scratch.addresses;
-    let is_egress = flow.get().kind == Kind::Egress as u8;
-    // SAFETY: the pointer comes from `flow`, and no reference to the value inside `flow` exists.
-    let ends = unsafe { &mut (*flow.as_ptr()).ends };
-    ends.outside = *full(if is_egress { destination } else { source });
-    ends.node = *full(if is_egress { node } else { destination });
-    i32::from(is_egress)
 }

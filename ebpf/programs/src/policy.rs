@@ -22,15 +22,16 @@ use mesh_abi::ipv6::{Address, is_handle};
 use mesh_abi::net::{Endpoint, UNPROVEN};
 use mesh_abi::policy::{
     AUDITED, CounterKey, DENIED, HEADER_BITS, KEY_DATA_LEN, MAX_NESTING, PEER_BITS, PeerKey, PingKey,
-    PolicyQuery, ResolvedKey, ResolvedNames, RuleEntry, RuleKey, SAME_SERVICE, Scope, UNKNOWN_ENDPOINT, UNRESTRICTED, VERSION_BITS,
+    PolicyQuery, ResolvedKey, ResolvedNames, RuleEntry, RuleKey, SAME_SERVICE, Scope, UNKNOWN_ENDPOINT,
+    UNRESTRICTED, VERSION_BITS,
 };
 use mesh_abi::record::Event;
 use mesh_abi::{Be16, Be32};
 
 use crate::conntrack::records::record_packet;
 use crate::maps::{
-    ENDPOINTS_BY_ID, NODE_ADDRESSES, PEER_ADDRESSES, PEERS, PINGS, POLICY_COUNTERS, POLICY_RULES, PROBED_PEERS,
-    RESOLVED_ADDRESSES,
+    ENDPOINTS_BY_ID, NODE_ADDRESSES, PEER_ADDRESSES, PEERS, PINGS, POLICY_COUNTERS, POLICY_RULES,
+    PROBED_PEERS, RESOLVED_ADDRESSES,
 };
 use crate::packet::skb::now;
 use crate::packet::verdict::Reject;
@@ -186,10 +187,16 @@ fn may_be_task(client: Be32, requested: Be32) -> bool {
     client == TASK_CLIENT || (client != requested && is_node(client))
 }
 
-/// Returns whether `address` belongs to this node, or is the proven data path address of another node.
+/// Returns whether `address` belongs to this node, is the proven data path address of another node, or is an IPv6
+/// address that another node reports. The nodes exchange no packets that could prove such an address.
 #[inline(always)]
 fn is_node(address: Be32) -> bool {
-    is_proven_peer(address) || NODE_ADDRESSES.get_ptr(address).is_some()
+    is_proven_peer(address) || NODE_ADDRESSES.get_ptr(address).is_some() || is_peer_handle(address)
+}
+
+#[inline(always)]
+fn is_peer_handle(address: Be32) -> bool {
+    is_handle(address) && PEER_ADDRESSES.get_ptr(&address).is_some()
 }
 
 /// Returns whether another node has proved that it receives traffic at its data path address `address`, either to the
@@ -302,13 +309,15 @@ fn resolved_names(policy: u64, short: Be32) -> Option<&'static ResolvedNames> {
     RESOLVED_ADDRESSES.lookup(&ResolvedKey { policy, address })
 }
 
-/// Returns 1 if the destination `address`, in network byte order, is another node or link-local. This is a BPF global
+/// Returns 1 if the destination `address`, in network byte order, is a node or link-local. This is a BPF global
 /// function.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn is_sensitive(address: u32) -> u32 {
     let address = Be32::from_raw(address);
-    let is_node = if is_handle(address) { PEER_ADDRESSES.get_ptr(&address).is_some() } else { PEERS.get_ptr(&address).is_some() };
+    let is_node = is_peer_handle(address)
+        || PEERS.get_ptr(&address).is_some()
+        || NODE_ADDRESSES.get_ptr(&address).is_some();
     u32::from(is_node || address.get() >> 16 == 0xa9fe)
 }
 

@@ -18,10 +18,11 @@ use mesh_abi::drop::DropReason;
 use mesh_abi::edge::{EdgeKey, ObservedFlow};
 use mesh_abi::policy::{PolicyQuery, RuleKey};
 
-use crate::ipv6::Addresses;
-use crate::packet::local_reply::IPV6_QUOTE;
 use crate::packet::{Header, Packet};
 use crate::shared::Shared;
+
+/// Number of bytes that an ICMPv6 error quotes. They include the ports even after a fragment header.
+pub const IPV6_QUOTE: usize = 56;
 
 #[map]
 static SCRATCH: PerCpuArray<Scratch> = PerCpuArray::with_max_entries(1, 0);
@@ -43,8 +44,6 @@ pub struct Scratch {
     pub edge: Shared<EdgeKey>,
     /// Entry for which [`crate::allowances`] is looking for a slot.
     pub excess: Shared<ExcessEntry>,
-    /// The full addresses of an IPv6 packet.
-    pub addresses: Addresses,
     /// The start of the packet that a new ICMPv6 error quotes.
     pub quote: Shared<[u8; IPV6_QUOTE]>,
     /// The input of `policy_verdict`.

@@ -302,7 +302,7 @@ fn ports(host: &CreateHostConfig) -> Result<Vec<PublishedPort>, ConvertError> {
             _ => return Err(ConvertError::unsupported(&field, "only TCP and UDP ports can be published")),
         };
         for binding in bindings.iter().flatten() {
-            if !matches!(binding.host_ip.as_str(), "" | "0.0.0.0") {
+            if !matches!(binding.host_ip.as_str(), "" | "0.0.0.0" | "::") {
                 let reason = "a port is published on all of the node's addresses; remove the address";
                 return Err(ConvertError::unsupported(format!("{field}.HostIp"), reason));
             }

@@ -83,7 +83,7 @@ fn volumes(store: &Store) -> Vec<Finding> {
         };
         // The services of the volume are critical if they are down.
         let mut problem = problem(name, Warning, &store.describe_obstacle(name, obstacle));
-        if obstacle == VolumeObstacle::Missing && store.has_backup(name) {
+        if obstacle == VolumeObstacle::Missing && store.can_restore(name) {
             problem.next = format!("meshctl backup restore {name}");
         }
         Finding::cause(problem).caused_by(

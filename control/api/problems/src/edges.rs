@@ -20,6 +20,8 @@ const HALF_SECS: u64 = 30;
 const CALLER_EDGES_MAX: usize = 5;
 /// The source address that stands for an outside client in `meshctl explain`. RFC 5737 reserves it for documentation.
 const EXAMPLE_CLIENT: &str = "203.0.113.7";
+/// The same for IPv6 (RFC 3849).
+const EXAMPLE_IPV6_CLIENT: &str = "2001:db8::7";
 /// Minimum number of failures within a minute. Fewer occur whenever a pool finds that its connections are closed.
 const FAILURES_MIN: u64 = 3;
 /// An edge is failing if at least one in this many attempts fails.
@@ -125,7 +127,8 @@ impl EdgeOutcomes {
     }
 
     /// Returns the command that checks the edge's path step by step.
-    fn next_command(&self, store: &Store) -> String {
+    fn next_command(&self, facts: &Facts) -> String {
+        let store = &facts.store;
         let Edge { caller, target, port, udp } = &self.edge;
         match (caller, target.to_string().split(',').next()) {
             (Party::Service(caller), Some(name)) if *port == 0 => {
@@ -138,26 +141,26 @@ impl EdgeOutcomes {
                 format!("meshctl explain {url}")
             }
             (Party::Outside, Some(name)) if let Some(published) = published_port(store, name, *port) => {
-                format!(
-                    "meshctl explain {EXAMPLE_CLIENT} {name}:{published}{}",
-                    if *udp { "/udp" } else { "" }
-                )
+                let key = (name.to_owned(), *port);
+                let is_ipv4_only = facts.reports.values().flatten().any(|it| it.ipv4_only.contains(&key));
+                let client = if is_ipv4_only { EXAMPLE_IPV6_CLIENT } else { EXAMPLE_CLIENT };
+                format!("meshctl explain {client} {name}:{published}{}", if *udp { "/udp" } else { "" })
             }
             _ => format!("meshctl flow ls --since 5m --filter port={port}"),
         }
     }
 
-    fn denied(&self, store: &Store) -> Finding {
+    fn denied(&self, facts: &Facts) -> Finding {
         // Blocking an application's calls to the outside is a common purpose of a policy.
         let severity = if self.edge.target.service().is_some() { Warning } else { Advice };
         let cause = format!("network policy denied {} attempts in the last minute", self.minute.denied);
-        let problem = Problem::new(Kind::ConnectionsDenied, severity, cause, self.next_command(store))
+        let problem = Problem::new(Kind::ConnectionsDenied, severity, cause, self.next_command(facts))
             .of(self.subject());
         Finding { explains_others: severity > Advice, ..problem.into() }
     }
 
     /// Returns the finding for a failing edge. Its subject is the target, if that is a service.
-    fn failing(&self, store: &Store) -> Finding {
+    fn failing(&self, facts: &Facts) -> Finding {
         let (Edge { caller, target, port, .. }, minute) = (&self.edge, self.minute);
         let kinds = [
             ("status 5xx", minute.server_errors),
@@ -174,7 +177,7 @@ impl EdgeOutcomes {
             _ => (self.subject(), if *port == 0 { "DNS queries" } else { "attempts" }.to_owned()),
         };
         let cause = format!("{share} {what} failed in the last minute ({})", kinds.join(", "));
-        let service = target.service().and_then(|name| store.service_by_name(name));
+        let service = target.service().and_then(|name| facts.store.service_by_name(name));
         let is_stopped = service.is_some_and(|it| it.spec.mode == ServiceMode::Replicated { replicas: 0 });
         let cause = if is_stopped { format!("is scaled to 0, and {cause}") } else { cause };
         let next = match target {
@@ -182,7 +185,7 @@ impl EdgeOutcomes {
             Party::Service(name) if minute.server_errors > 0 => {
                 format!("meshctl service logs --tail 50 {name}")
             }
-            _ => self.next_command(store),
+            _ => self.next_command(facts),
         };
         let now = if self.recent.total() > 0 { self.recent } else { minute };
         let severity =
@@ -278,8 +281,8 @@ pub(crate) fn find(facts: &Facts, findings: &mut Vec<Finding>) {
     for it in edges {
         let count = counts.entry(it.owner()).or_default();
         let is_listed = |failed| *count < CALLER_EDGES_MAX && it.is_failing(failed);
-        let denied = is_listed(|it| it.denied).then(|| it.denied(&facts.store));
-        let failing = is_listed(Outcomes::failed).then(|| it.failing(&facts.store));
+        let denied = is_listed(|it| it.denied).then(|| it.denied(facts));
+        let failing = is_listed(Outcomes::failed).then(|| it.failing(facts));
         let found: Vec<_> = denied.into_iter().chain(failing).collect();
         *count += found.len();
         let [caller, target] =

@@ -148,7 +148,7 @@ pub struct MapParty {
     /// one route, named `HOST/[PATH]`), `container` (all standalone containers), `external` (a destination that is not
     /// a task), or `other` (all further destinations of a caller that has reached its edge limit).
     pub kind: String,
-    /// The display name. A service uses its own name, and an external destination uses its IPv4 address or its
+    /// The display name. A service uses its own name, and an external destination uses its IP address or its
     /// comma-separated DNS names. All others use their kind in parentheses, such as `(outside)`.
     pub name: String,
     /// The name of the service's stack.

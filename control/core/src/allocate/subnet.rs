@@ -85,7 +85,7 @@ fn avoiding_nodes(
     let mut ranges = BTreeSet::new();
     for Node { description, status, .. } in nodes {
         ranges.extend(specific_routes(description).copied());
-        let reported = description.addresses.iter().copied().map(IpAddr::V4);
+        let reported = description.addresses.iter().copied().filter(IpAddr::is_ipv4);
         for address in reported.chain([status.addr, status.data_path_addr]) {
             ranges.extend([address.into(), IpNet::new_assert(address, SITE_PREFIX_LEN).trunc()]);
         }

@@ -80,7 +80,7 @@ impl Certificate {
 /// Classifies the `addresses` that a host resolves to.
 pub fn resolution(store: &Store, addresses: &[IpAddr]) -> Resolution {
     let mut own = store.nodes().flat_map(|node| {
-        node.description.all_addresses().chain([node.status.addr]).chain(node.status.nat_addr)
+        node.description.addresses.iter().copied().chain([node.status.addr]).chain(node.status.nat_addr)
     });
     match addresses {
         [] => Resolution::Missing,

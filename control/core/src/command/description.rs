@@ -16,7 +16,7 @@ use crate::text::sanitize_text;
 /// generic resources (such as GPUs) that it offers.
 const ENTRIES_MAX: usize = 4096;
 
-/// Maximum number of interface addresses stored per node. Every other node receives them.
+/// Maximum number of interface addresses stored per node and IP version. Every other node receives them.
 const ADDRESSES_MAX: usize = 64;
 
 /// Maximum encoded size of a node description, in bytes. Every change to a node writes the whole description to the
@@ -35,14 +35,16 @@ const PLATFORM_FIELD_MAX: usize = 64;
 /// Returns a warning that names the truncated lists, or `None` if no list was truncated.
 pub(crate) fn truncate_description(description: &mut NodeDescription) -> Option<String> {
     let mut truncated = Vec::new();
-    description.addresses.retain(|address| !is_assigned_number((*address).into()));
-    if description.addresses.len() > ADDRESSES_MAX {
-        truncated.push(format!("{ADDRESSES_MAX} addresses at which to enforce mesh.allow"));
+    let reported =
+        std::mem::take(&mut description.addresses).into_iter().filter(|it| !is_assigned_number(*it));
+    for mut family in <[Vec<_>; 2]>::from(reported.partition(IpAddr::is_ipv4)) {
+        if family.len() > ADDRESSES_MAX {
+            truncated.push(format!("{ADDRESSES_MAX} addresses at which to enforce mesh.allow"));
+        }
+        // Prefer public addresses, because most private addresses on a crowded host belong to local bridges.
+        family.sort_by_key(|address| (matches!(address, IpAddr::V4(it) if it.is_private()), *address));
+        description.addresses.extend(family.into_iter().take(ADDRESSES_MAX));
     }
-    // Prefer public addresses, because most private addresses on a crowded host belong to local bridges.
-    description.addresses.sort_by_key(|address| (address.is_private(), *address));
-    description.addresses.truncate(ADDRESSES_MAX);
-    description.addresses.shrink_to_fit();
     let NodeDescription { hostname, os, arch, engine_version, engine, routes, listening, generic, .. } =
         description;
     *hostname = hostname.chars().take(HOSTNAME_MAX).map(hostname_character).collect();

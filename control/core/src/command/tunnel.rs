@@ -51,9 +51,9 @@ pub(crate) fn nat_addr(
     data_path_addr: IpAddr,
 ) -> Option<IpAddr> {
     let own = &description.addresses;
-    let IpAddr::V4(address) = source? else { return None };
+    let address = source.filter(IpAddr::is_ipv4)?;
     let is_own = address.is_loopback() || address == data_path_addr || own.contains(&address);
-    source.filter(|_| !own.is_empty() && !is_own)
+    source.filter(|_| own.iter().any(IpAddr::is_ipv4) && !is_own)
 }
 
 /// Fails if VXLAN cannot use `data_path_addr`, because it is an IPv6 address.

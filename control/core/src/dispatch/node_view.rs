@@ -220,7 +220,7 @@ fn is_reachable(address: &IpAddr) -> bool {
 
 /// Returns the node's interface addresses, and the other addresses that may lead to its published ports.
 fn addresses(node: &Node) -> Vec<IpAddr> {
-    let (status, mut addresses) = (&node.status, Vec::from_iter(node.description.all_addresses()));
+    let (status, mut addresses) = (&node.status, node.description.addresses.clone());
     for address in
         [status.data_path_addr, status.addr].into_iter().chain(status.nat_addr).filter(is_reachable)
     {

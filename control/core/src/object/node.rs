@@ -80,20 +80,9 @@ pub struct NodeDescription {
     /// node, `None` leaves the stored report unchanged.
     #[cbor(n(10), skip_if = "mesh_encoding::is_default")]
     pub volumes: Option<VolumeReport>,
-    /// The IPv4 addresses of the node's interfaces. They are not verified.
+    /// The IPv4 addresses of the node's interfaces, and the IPv6 addresses of its uplinks. They are not verified.
     #[cbor(n(11), skip_if = "mesh_encoding::is_default")]
-    pub addresses: Vec<Ipv4Addr>,
-}
-
-impl NodeDescription {
-    /// Returns the addresses of both IP versions that the node reports as its own.
-    pub fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.addresses
-            .iter()
-            .copied()
-            .map(IpAddr::V4)
-            .chain(self.engine.ipv6_addresses.iter().copied().map(IpAddr::V6))
-    }
+    pub addresses: Vec<IpAddr>,
 }
 
 impl NodeDescription {

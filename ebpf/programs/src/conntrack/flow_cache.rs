@@ -324,7 +324,11 @@ fn ports(packet: &Packet) -> u32 {
 /// older entries for the flow. The program must have called [`start_slow_path`] and [`note_arrival`].
 #[inline(always)]
 pub fn cache_verdict(packet: &Packet, verdict: &Verdict) {
-    if packet.is_ipv6() || packet.kind != PacketKind::Transport || packet.is_fragment() || packet.has_options() {
+    if packet.is_ipv6()
+        || packet.kind != PacketKind::Transport
+        || packet.is_fragment()
+        || packet.has_options()
+    {
         return;
     }
     let Ok(Scratch { arrival, observed, .. }) = scratch::get() else { return };

@@ -1,6 +1,7 @@
 //! Reporting of flow events to the daemon through the `FLOW_RECORDS` ring buffer.
 
 use aya_ebpf::bindings::{__sk_buff, BPF_RB_AVAIL_DATA, BPF_RB_FORCE_WAKEUP, BPF_RB_NO_WAKEUP};
+use mesh_abi::Be32;
 use mesh_abi::addressing::INGRESS_VNI;
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, ICMP, Kind, SECOND, TCP, Tuple, UDP};
 use mesh_abi::counter::Path;
@@ -10,17 +11,16 @@ use mesh_abi::record::{
     DROP_RECORD_BURST, DROP_RECORDS_PER_SECOND, DROP_SENDERS_LEN, Event, FLOW_BACKLOG_MAX, FlowRecord,
     RATE_LIMITED, RING_FULL,
 };
-use mesh_abi::Be32;
 
 use crate::conntrack::meter;
+use crate::ipv6;
 use crate::maps::{CONFIG, DROP_RECORD_RATES, FLOW_RECORDS, PUBLISHED_PORTS, TASK_INTERFACES, VIPS};
 use crate::packet::buffer::Buffer;
+use crate::packet::ipv6::{DESTINATION, HEADER_LEN, SOURCE, load, protocol};
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::count;
-use crate::packet::ipv6::{DESTINATION, HEADER_LEN, SOURCE, load, protocol};
 use crate::packet::{ETH_ARP, ETH_IPV4, ETH_IPV6, ETH_LEN, FRAGMENT_OFFSET, Header, PacketKind, port};
-use crate::ipv6;
-use crate::scratch::{self, Scratch};
+use crate::scratch;
 use crate::shared::{Lookup, Shared};
 
 /// Threshold for waking the daemon, in bytes. The daemon is woken when the unread flow records in the ring buffer
@@ -58,7 +58,7 @@ pub fn record(skb: Skb, event: Event, key: &FlowKey, flow: &Shared<Flow>, now: u
     record.protocol = key.protocol;
     record.kind = flow.get().kind;
     record.opener = flow.get().opener;
-    record.ends = *ipv6::ends(flow);
+    record.ends = *super::ends::ends(flow);
     if event != Event::New
         && let Some(meter) = meter::close(key, flow)
     {
@@ -110,12 +110,13 @@ pub fn record_packet(packet: &Header, event: Event, reason: DropReason) {
         record.protocol = ICMP;
     }
     if packet.is_ipv6()
-        && let Ok(Scratch { addresses, .. }) = scratch::get()
+        && let Some(addresses) = ipv6::addresses()
     {
         record.ends.outside = *ipv6::full(&addresses.source);
         record.ends.node = *ipv6::full(&addresses.destination);
         // The source of an ICMP error can be a router, whose full address is not kept.
-        (record.original.src, record.original.dst) = (addresses.source.get().short, addresses.destination.get().short);
+        (record.original.src, record.original.dst) =
+            (addresses.source.get().short, addresses.destination.get().short);
     }
     complete(record);
     if packet.is_denied_reply != 0 {
@@ -180,7 +181,7 @@ fn read_ports(skb: Skb, record: &mut FlowRecord) {
 /// Copies the addresses, the protocol and the ports of an IPv6 packet to `record`.
 #[inline(always)]
 fn read_ipv6(skb: Skb, record: &mut FlowRecord) -> Option<()> {
-    let known = &scratch::get().ok()?.addresses.node;
+    let known = &ipv6::addresses()?.node;
     let read = |offset| load(skb, ETH_LEN + offset, known).then(|| ipv6::shorten(known, true));
     (record.original.src, record.ends.outside) = (read(SOURCE)?, *ipv6::full(known));
     (record.original.dst, record.ends.node) = (read(DESTINATION)?, *ipv6::full(known));

@@ -18,7 +18,7 @@ use aya_ebpf::bindings::{
 };
 use aya_ebpf::helpers::bpf_fib_lookup;
 use mesh_abi::addressing::{HOST_DEVICE_MAC, OWN_NET, TASK_CLIENT, is_cloud_metadata};
-use mesh_abi::conntrack::{Flow, FlowKey, Kind, TCP, Tuple, UDP};
+use mesh_abi::conntrack::{Flow, FlowKey, ICMP, Kind, TCP, Tuple, UDP};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::egress::is_node_port;
@@ -28,9 +28,12 @@ use mesh_abi::map::GUARDED_BLOCK_LEN;
 use mesh_abi::net::{BLOCK_METADATA, EGRESS, NodeConfig, PublishedKey, TaskInterface};
 use mesh_abi::{Be16, Be32};
 
+use crate::conntrack::ends::join_flow;
 use crate::conntrack::tables::find;
 use crate::lb::uplinks::own_address;
-use crate::maps::{CONFIG, EGRESS_PORTS, EGRESS_SOURCES, EGRESS_SOURCES6, GUARDED_PORTS, HOST_DEVICE, PEER_ADDRESSES, PEERS};
+use crate::maps::{
+    CONFIG, EGRESS_PORTS, EGRESS_SOURCES, EGRESS_SOURCES6, GUARDED_PORTS, HOST_DEVICE, PEER_ADDRESSES, PEERS,
+};
 use crate::packet::next_hop::{self, FIB_LOOKUP_SIZE, LOOPBACK_IFINDEX};
 use crate::packet::skb::{Skb, now};
 use crate::packet::verdict::{NET, Reject, Verdict, count};
@@ -77,11 +80,12 @@ pub fn translation(
         return Err(Reject::reset(DropReason::ForgedTunnel));
     }
     rewrite.src = Be32::from_raw(egress_source(packet.skb.0, key, 0));
-    if rewrite.src != Be32::ZERO {
+    // Policy would take a destination that has the same handle as the node for the node.
+    if rewrite.src != Be32::ZERO && !(packet.is_ipv6() && rewrite.src == key.tuple.dst) {
         Ok(())
-    } else if packet.protocol == TCP && (packet.is_ipv6() || lacks_ipv4(config)) {
+    } else if packet.protocol != ICMP && (packet.is_ipv6() || lacks_ipv4(config)) {
         // The client may have an address of the other family to try. Linux ignores an ICMP error that arrives before
-        // `connect` has returned, and would wait for a second.
+        // `connect` has returned, and would wait for a second. It does not report a missing route to a UDP socket.
         Err(Reject::reset(DropReason::NoRoute))
     } else {
         Err(Reject::unreachable(DropReason::NoRoute, NET))
@@ -151,7 +155,9 @@ extern "C" fn egress_source(skb: *mut __sk_buff, key: *const FlowKey, current: u
         // The route lookup failed because forwarding is disabled on its input interface. Keep the current source
         // address, so that existing flows continue.
         BPF_FIB_LKUP_RET_FWD_DISABLED => current,
-        BPF_FIB_LKUP_RET_SUCCESS | BPF_FIB_LKUP_RET_FRAG_NEEDED if is_on_uplink(current, fib.ifindex) => current,
+        BPF_FIB_LKUP_RET_SUCCESS | BPF_FIB_LKUP_RET_FRAG_NEEDED if is_on_uplink(current, fib.ifindex) => {
+            current
+        }
         BPF_FIB_LKUP_RET_SUCCESS | BPF_FIB_LKUP_RET_FRAG_NEEDED => {
             // SAFETY: the union consists of integers, and an IPv4 address is in its first word.
             let words = unsafe { fib.__bindgen_anon_3.ipv6_src }.map(Be32::from_raw);
@@ -224,7 +230,8 @@ extern "C" fn is_metadata(address: u32, port: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn peer_port_policy(address: u32, port: u32, protocol: u32) -> u64 {
-    let (address, port) = (ipv6::restricted_as(Be32::from_raw(address)), Be16::from_raw(port as u16));
+    let (address, port) = (Be32::from_raw(address), Be16::from_raw(port as u16));
+    let address = ipv6::behind_handle(address).and_then(Address::embedded).unwrap_or(address);
     let mut key = PublishedKey { address, port, protocol: protocol as u8, reserved: 0 };
     if let Some(policy) = GUARDED_PORTS.lookup(&key) {
         return *policy;
@@ -250,7 +257,7 @@ pub fn find_reply_flow(packet: &mut Packet) -> Option<&'static Shared<Flow>> {
     if !is_node_port(packet.tuple.dport.get()) && packet.dst != TASK_CLIENT {
         return None;
     }
-    ipv6::join_flow(packet, false).ok()?;
+    join_flow(packet, false).ok()?;
     find(&packet.key()).filter(|flow| flow.get().kind == Kind::Egress as u8)
 }
 

@@ -26,6 +26,7 @@ use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
 use mesh_abi::net::{Endpoint, Frontend, HAS_IPV6, NodeConfig, PublishedKey, SHARED, TRANSLATED};
 
+use crate::conntrack::ends::join_flow;
 use crate::conntrack::tables::find;
 use crate::conntrack::{self, flow_cache};
 use crate::hooks::egress;
@@ -39,7 +40,7 @@ use crate::packet::{Frame, MIN_TTL, Packet, PacketKind, early_fragments, local_r
 use crate::policy::{self, Role};
 use crate::shared::{Lookup, Shared, store};
 use crate::tunnel::{encryption, numbers, overlay, probe};
-use crate::{ipv6, ports, scratch};
+use crate::{ports, scratch};
 
 /// Handles a packet that arrived on an uplink and was not decapsulated as tunnel traffic.
 ///
@@ -113,7 +114,7 @@ pub fn published(tuple: &Tuple, protocol: u8, address: Be32) -> Option<&'static 
 #[inline(always)]
 fn request(packet: &mut Packet, frontend: &Frontend, config: &NodeConfig) -> Result<Verdict, Reject> {
     check_forwardable(packet)?;
-    ipv6::join_flow(packet, false)?;
+    join_flow(packet, false)?;
     uplinks::note_request(packet.skb, packet.tuple.src, packet.dst);
     let (skb, uplink) = (packet.skb, packet.skb.ifindex());
     if uplink != config.uplink_ifindex {
@@ -336,7 +337,7 @@ fn to_backend(packet: &mut Packet, new: &Tuple, backend: &Endpoint, path: Path) 
 #[inline(always)]
 pub fn from_tunnel(packet: &mut Packet, node: Be32, config: &NodeConfig) -> Result<Verdict, Reject> {
     let marked = marked(packet.skb);
-    ipv6::join_flow(packet, (marked >> 32) as u8 == REPLY_MARK)?;
+    join_flow(packet, (marked >> 32) as u8 == REPLY_MARK)?;
     match (marked >> 32) as u8 {
         SEARCH_MARK if !owner_search::owns(packet) => owner_search::disown(packet, node, config),
         UNKNOWN_MARK => {

@@ -18,13 +18,14 @@ use mesh_abi::addressing::{INGRESS_VNI, LOOPBACK, LOOPBACK_CLIENT, TASK_CLIENT};
 use mesh_abi::conntrack::Tuple;
 use mesh_abi::net::{Frontend, NodeConfig};
 
+use crate::conntrack::ends::join_flow;
 use crate::hooks::{egress, ingress};
 use crate::lb::host_reply;
 use crate::maps::config;
 use crate::packet::skb::Skb;
 use crate::packet::verdict::{Reject, Verdict};
 use crate::packet::{Frame, Packet, PacketKind, local_reply, nat, socket};
-use crate::{ipv6, scratch};
+use crate::scratch;
 
 /// Handles a packet on the loopback interface or the `mesh-host` veth pair. Forwards the packet if it is a request to a
 /// published port, or a reply from the host to a task. Passes all other packets to the host.
@@ -46,7 +47,7 @@ pub fn from_host(skb: Skb) -> Result<Verdict, Reject> {
         let from_outside = Tuple { src: LOOPBACK_CLIENT, dst: config.data_path_addr, ..packet.tuple };
         nat::rewrite(&mut packet, &from_outside)?;
     }
-    ipv6::join_flow(&packet, false)?;
+    join_flow(&packet, false)?;
     let reject = match ingress::receive(&mut packet, frontend, config) {
         Ok(verdict) => return Ok(verdict),
         Err(reject) => reject,

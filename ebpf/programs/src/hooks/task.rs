@@ -13,9 +13,7 @@
 //! ```
 
 use mesh_abi::Be32;
-use mesh_abi::addressing::{
-    DNS_SERVER, DOCKER_DNS_SERVER, INGRESS_VNI, TASK_CLIENT, mac_of, task_mac,
-};
+use mesh_abi::addressing::{DNS_SERVER, DOCKER_DNS_SERVER, INGRESS_VNI, TASK_CLIENT, mac_of, task_mac};
 use mesh_abi::conntrack::{Direction, Flow, FlowKey, ICMP, Kind, REPLY_VIA_INGRESS, Tuple};
 use mesh_abi::counter::Path;
 use mesh_abi::drop::DropReason;
@@ -24,6 +22,7 @@ use mesh_abi::ipv6::is_handle;
 use mesh_abi::net::{Endpoint, EndpointKey, Frontend, NodeConfig, PUBLISHED_ONLY, TRANSLATED, TaskInterface};
 use mesh_abi::proxy::PROXY_VNI;
 
+use crate::conntrack::ends::join_flow;
 use crate::conntrack::{self, flow_cache, ownership};
 use crate::hooks::egress;
 use crate::lb::{self, Balance, hold, ingress_reply, kept_addresses, steering};
@@ -38,7 +37,7 @@ use crate::packet::{
 use crate::policy::{self, Role};
 use crate::shared::{Lookup, Shared, store};
 use crate::tunnel::overlay;
-use crate::{dns, ipv6, scratch};
+use crate::{dns, scratch};
 
 /// Handles a frame from a task. Checks the source MAC address, and then selects a handler based on the frame's Ethernet
 /// type.
@@ -68,7 +67,8 @@ fn from_address(
     // SAFETY: the program parses only this packet.
     let mut packet = Packet::new(skb, unsafe { scratch::header(interface.vni) }?);
     packet.sender = interface.endpoint;
-    if interface.flags & TRANSLATED != 0 && ether_type == ETH_IPV4 && translation::reply_to_ipv6(&mut packet) {
+    if interface.flags & TRANSLATED != 0 && ether_type == ETH_IPV4 && translation::reply_to_ipv6(&mut packet)
+    {
         (ether_type, packet.is_translated) = (ETH_IPV6, 1);
     }
     packet.read_network(ether_type)?;
@@ -131,7 +131,8 @@ fn is_unicast(address: Be32, interface: &TaskInterface) -> bool {
     let inside = address.raw() & interface.mask.raw() == interface.address.raw() & interface.mask.raw();
     let broadcast = inside && address.raw() | interface.mask.raw() == u32::MAX;
     // The number of a node without IPv4 is also its address.
-    (address.get() < 0xe000_0000 || address.bytes()[0] == ASSIGNED_NUMBER_PREFIX || is_handle(address)) && !broadcast
+    (address.get() < 0xe000_0000 || address.bytes()[0] == ASSIGNED_NUMBER_PREFIX || is_handle(address))
+        && !broadcast
 }
 
 /// Forwards a packet that has no ports, such as a ping. Only the destination address determines where the packet goes.
@@ -194,7 +195,7 @@ fn frontend(packet: &Packet) -> Option<&'static Frontend> {
 /// TCP, UDP, an ICMP error about TCP or UDP, or a ping to an external address.
 #[inline(always)]
 fn send_flow(packet: &mut Packet, interface: &TaskInterface, config: &NodeConfig) -> Result<Verdict, Reject> {
-    ipv6::join_flow(packet, false)?;
+    join_flow(packet, false)?;
     let now = now();
     // SAFETY: the program calls this function once.
     let key = unsafe { scratch::key(packet) }?;

@@ -123,7 +123,7 @@ fn record_query(key: &FlowKey, frontend: &Frontend, index: u32, task: u32) -> Op
     }
     let flow = &scratch::get().ok()?.flow;
     flow.set(Flow { flags: SEEKING_OWNER, number: index, ..Flow::remote(key, task, frontend.service, now) });
-    ipv6::set_ends(key, flow);
+    crate::conntrack::ends::set_ends(key, flow);
     allowances::admit_flow(key, flow);
     REQUEST_FLOWS.insert(key, flow, 0).ok()
 }

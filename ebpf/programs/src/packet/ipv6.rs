@@ -8,16 +8,16 @@ use aya_ebpf::bindings::__sk_buff;
 use mesh_abi::addressing::INGRESS_VNI;
 use mesh_abi::conntrack::{ICMP, TCP, Tuple, UDP};
 use mesh_abi::drop::DropReason;
-use mesh_abi::ipv6::FIRST_HANDLE;
+use mesh_abi::ipv6::{FIRST_HANDLE, is_handle};
 use mesh_abi::{Be16, Be32, checksum};
 
 use super::{
-    DONT_FRAGMENT, ECHO_REPLY, ECHO_REQUEST, ETH_LEN, Header, MORE_FRAGMENTS, Packet, PacketKind, UNREACHABLE, port,
+    DONT_FRAGMENT, ECHO_REPLY, ECHO_REQUEST, ETH_LEN, Header, MORE_FRAGMENTS, Packet, PacketKind,
+    UNREACHABLE, port,
 };
 use crate::ipv6::{self, Known};
 use crate::packet::buffer::Buffer;
 use crate::packet::skb::{Skb, sum};
-use crate::scratch;
 use crate::shared::{Shared, store};
 
 /// Length of the fixed header in bytes.
@@ -101,7 +101,7 @@ fn read_header(skb: Skb, header: &mut Header) -> Option<()> {
         header.fragment = u16::from_be_bytes([f0, f1]) >> 3 | if f1 & 1 == 0 { 0 } else { MORE_FRAGMENTS };
         (header.id, header.l4, next) = (port([i0 ^ i2, i1 ^ i3]), header.l4 + FRAGMENT_LEN, inner);
     }
-    store!(&scratch::get().ok()?.addresses.node, short = Be32::ZERO);
+    store!(&ipv6::addresses()?.node, short = Be32::ZERO);
     read_addresses(skb, header, ETH_LEN + SOURCE, ETH_LEN + DESTINATION)?;
     (header.src, header.dst) = (header.tuple.src, header.tuple.dst);
     (header.protocol, header.family) = (protocol(next), super::Family::V6);
@@ -111,13 +111,17 @@ fn read_header(skb: Skb, header: &mut Header) -> Option<()> {
 /// Reads the addresses of the tuple from the offsets `src` and `dst`.
 #[inline(always)]
 fn read_addresses(skb: Skb, header: &mut Header, src: u32, dst: u32) -> Option<()> {
-    let addresses = &scratch::get().ok()?.addresses;
+    let addresses = ipv6::addresses()?;
     if !(load(skb, src, &addresses.source) && load(skb, dst, &addresses.destination)) {
         return None;
     }
     header.tuple.src = ipv6::shorten(&addresses.source, header.vni != INGRESS_VNI);
     header.tuple.dst = ipv6::shorten(&addresses.destination, false);
-    Some(())
+    // `widen` could not tell two addresses with one handle apart.
+    let is_ambiguous = header.tuple.src == header.tuple.dst
+        && is_handle(header.tuple.src)
+        && !ipv6::full(&addresses.source).equals(ipv6::full(&addresses.destination));
+    (!is_ambiguous).then_some(())
 }
 
 /// Reads the address at `offset` into `known`. Returns `false` if the packet is too short.
@@ -163,13 +167,24 @@ fn read_quote(packet: &mut Packet) -> Option<()> {
     if at + 8 > ETH_LEN + u32::from(packet.total) || !(is_ping || matches!(protocol, TCP | UDP)) {
         return None;
     }
-    let quote = packet.l4 + 8;
+    let (quote, outer) = (packet.l4 + 8, ipv6::addresses()?);
+    // An error goes to the sender of the quoted packet. Only that address is compared with the flow's.
+    if !load(packet.skb, quote + SOURCE, &outer.node)
+        || !ipv6::full(&outer.node).equals(ipv6::full(&outer.destination))
+    {
+        return None;
+    }
+    // The next router may send from a link-local address.
+    let is_link_local = ipv6::full(&outer.source).words[0].get() >> 22 == 0xfe80 >> 6;
+    if packet.src == Be32::ZERO && !is_link_local {
+        return None;
+    }
     read_addresses(packet.skb, packet.header, quote + DESTINATION, quote + SOURCE)?;
-    let (sport, dport) = if is_ping { (Be16::ZERO, port([i0, i1])) } else { (port([d0, d1]), port([s0, s1])) };
+    let (sport, dport) =
+        if is_ping { (Be16::ZERO, port([i0, i1])) } else { (port([d0, d1]), port([s0, s1])) };
     packet.tuple = Tuple { sport, dport, ..packet.tuple };
     (packet.protocol, packet.kind) = (protocol, PacketKind::IcmpError);
-    // The next router may send from a link-local address.
-    if packet.src == Be32::ZERO {
+    if is_link_local {
         packet.src = FIRST_HANDLE;
     }
     Some(())
@@ -181,7 +196,12 @@ fn read_quote(packet: &mut Packet) -> Option<()> {
 /// `is_quoted` means that the address is in the body of an ICMPv6 error. That error's checksum makes up for the change,
 /// whereas a change of the header also changes the checksum from the NIC.
 #[inline(always)]
-pub fn replace_address(skb: Skb, offset: u32, [old, new]: [Be32; 2], is_quoted: bool) -> Result<u32, DropReason> {
+pub fn replace_address(
+    skb: Skb,
+    offset: u32,
+    [old, new]: [Be32; 2],
+    is_quoted: bool,
+) -> Result<u32, DropReason> {
     if old == new {
         return Ok(0);
     }
@@ -194,7 +214,9 @@ pub fn replace_address(skb: Skb, offset: u32, [old, new]: [Be32; 2], is_quoted: 
 extern "C" fn write_address(skb: *mut __sk_buff, offset: u32, new: u32, is_quoted: u32) -> i32 {
     let skb = Skb(skb);
     let mut old = [0; 16];
-    let (true, Some(new)) = (skb.load_into(offset, &mut old), ipv6::widen(Be32::from_raw(new))) else { return -1 };
+    let (true, Some(new)) = (skb.load_into(offset, &mut old), ipv6::widen(Be32::from_raw(new))) else {
+        return -1;
+    };
     let difference = sum(&new.words, checksum::finish(sum(&old, 0)).into());
     let written = if is_quoted == 0 { skb.overwrite(offset, new) } else { skb.store(offset, new) };
     written.map_or(-1, |()| (difference & 0x1_ffff).cast_signed())
@@ -224,5 +246,6 @@ extern "C" fn write_ipv6(skb: *mut __sk_buff, src: u32, dst: u32, fields: u32) -
         Some(sum(&address.words, seed))
     };
     let Some(addresses) = put(SOURCE, src, 0).and_then(|seed| put(DESTINATION, dst, seed)) else { return -1 };
-    skb.overwrite(ETH_LEN, &[Be32::new(6 << 28), Be32::new(fields)]).map_or(-1, |()| (addresses & 0x1_ffff).cast_signed())
+    skb.overwrite(ETH_LEN, &[Be32::new(6 << 28), Be32::new(fields)])
+        .map_or(-1, |()| (addresses & 0x1_ffff).cast_signed())
 }

@@ -13,15 +13,16 @@ use crate::conntrack::records::record_packet;
 use crate::packet::ipv6::{self, DESTINATION_UNREACHABLE, ICMPV6, PACKET_TOO_BIG};
 use crate::packet::skb::{Cover, Skb, sum};
 use crate::packet::verdict::{HOST, NET, PORT, Reject, RejectWith, TOO_BIG, count, count_drop};
-use crate::packet::{ACK, DONT_FRAGMENT, ETH_LEN, FIN, Header, IP_LEN, Packet, PacketKind, RST, SYN, UNREACHABLE, nat};
+use crate::packet::{
+    ACK, DONT_FRAGMENT, ETH_LEN, FIN, Header, IP_LEN, Packet, PacketKind, RST, SYN, UNREACHABLE, nat,
+};
+use crate::scratch::IPV6_QUOTE;
 use crate::{edges, scratch};
 
 /// IP time to live of generated packets.
 const TTL: u8 = 64;
 /// Number of bytes of the offending packet that an ICMP error quotes: the IP header and eight more (RFC 792).
 const QUOTE: usize = 28;
-/// Number of bytes that an ICMPv6 error quotes. They include the ports even after a fragment header.
-pub const IPV6_QUOTE: usize = 56;
 
 /// Turns an ICMP echo request into an echo reply in place.
 #[inline(never)]
@@ -120,7 +121,8 @@ fn reset(packet: &mut Packet, window: u16) -> Result<(), DropReason> {
     };
     let ports = u32::from(packet.tuple.sport.get()) << 16 | u32::from(packet.tuple.dport.get());
     let control = 5 << 28 | u32::from(flags) << 16 | u32::from(window);
-    let mut made = [Be32::new(ports), Be32::new(sequence), Be32::new(acknowledged), Be32::new(control), Be32::ZERO];
+    let mut made =
+        [Be32::new(ports), Be32::new(sequence), Be32::new(acknowledged), Be32::new(control), Be32::ZERO];
     made[4] = Be32::from_raw(checksum::finish(sum(&made, pseudo)).into());
     packet.skb.overwrite(packet.l4, &made)?;
     packet.flags = flags;
@@ -131,7 +133,11 @@ fn reset(packet: &mut Packet, window: u16) -> Result<(), DropReason> {
 /// Turns a packet into an ICMP Destination Unreachable message. The message quotes the original packet.
 #[inline(always)]
 fn error(packet: &mut Packet, source: Be32, code: u8, mtu: u16) -> Result<(), DropReason> {
-    if packet.is_ipv6() { ipv6_error(packet, source, code, mtu) } else { ipv4_error(packet, source, code, mtu) }?;
+    if packet.is_ipv6() {
+        ipv6_error(packet, source, code, mtu)
+    } else {
+        ipv4_error(packet, source, code, mtu)
+    }?;
     packet.kind = PacketKind::Other;
     packet.flags = 0;
     Ok(())
@@ -161,7 +167,9 @@ fn ipv6_error(packet: &mut Packet, source: Be32, code: u8, mtu: u16) -> Result<(
     // SAFETY: only this function uses the buffer.
     let quote = unsafe { &mut *scratch::get()?.quote.as_ptr() };
     // The helper fills the last eight bytes with zeroes if the packet ends before them.
-    let (Some(head), skb) = (quote.first_chunk_mut::<{ IPV6_QUOTE - 8 }>(), packet.skb) else { return Ok(()) };
+    let (Some(head), skb) = (quote.first_chunk_mut::<{ IPV6_QUOTE - 8 }>(), packet.skb) else {
+        return Ok(());
+    };
     if !skb.load_into(ETH_LEN, head) {
         return Err(DropReason::Helper);
     }
@@ -222,6 +230,7 @@ pub fn write_ipv4_header(skb: Skb, offset: u32, src: Be32, dst: Be32, fields: u6
 fn put_ipv6(packet: &mut Packet, protocol: u8, length: u16) -> Result<u32, DropReason> {
     (packet.l4, packet.total) = (ETH_LEN + ipv6::HEADER_LEN, ipv6::HEADER_LEN as u16 + length);
     packet.fragment = DONT_FRAGMENT;
-    let addresses = ipv6::write_header(packet.skb, packet.src, packet.dst, ipv6::fields(length, protocol, TTL))?;
+    let addresses =
+        ipv6::write_header(packet.skb, packet.src, packet.dst, ipv6::fields(length, protocol, TTL))?;
     Ok(addresses + checksum::pseudo([0; 4], [0; 4], protocol, length))
 }

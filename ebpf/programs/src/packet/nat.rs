@@ -47,10 +47,12 @@ fn change(packet: &mut Packet, new: &Tuple) -> Result<(), DropReason> {
             outer.src = packet.src;
         }
     }
-    let addresses = if packet.is_ipv6() { rewrite_ipv6(packet, &outer) } else { rewrite_ipv4(packet, &outer) }?;
+    let addresses =
+        if packet.is_ipv6() { rewrite_ipv6(packet, &outer) } else { rewrite_ipv4(packet, &outer) }?;
     if packet.kind == PacketKind::Transport {
         rewrite_transport(packet, new, addresses)?;
-    } else if packet.protocol == ICMP && !matches!(packet.kind, PacketKind::IcmpError | PacketKind::Fragment) {
+    } else if packet.protocol == ICMP && !matches!(packet.kind, PacketKind::IcmpError | PacketKind::Fragment)
+    {
         rewrite_echo(packet, new)?;
     }
     packet.src = outer.src;
@@ -133,7 +135,8 @@ fn rewrite_echo(packet: &Packet, new: &Tuple) -> Result<(), DropReason> {
 fn rewrite_error(packet: &Packet, new: &Tuple) -> Result<(), DropReason> {
     let (skb, at) = (packet.skb, packet.l4 + 8);
     let (was, about) = (packet.tuple.reversed(), new.reversed());
-    let (mut addresses, mut l4) = (difference(was.src, about.src) + difference(was.dst, about.dst), at + IP_LEN);
+    let (mut addresses, mut l4) =
+        (difference(was.src, about.src) + difference(was.dst, about.dst), at + IP_LEN);
     // The change of the addresses that no IP header checksum makes up for.
     let mut uncovered = 0;
     if packet.is_ipv6() {

@@ -14,8 +14,10 @@ use super::local_reply::{ipv4_fields, put_ipv4, write_ipv4_header};
 use super::skb::{Cover, Skb, sum};
 use super::verdict::{PORT, TOO_BIG};
 use super::{
-    ETH_IPV4, ETH_IPV6, ETH_LEN, FRAGMENT_OFFSET, Header, IP_LEN, MORE_FRAGMENTS, Packet, PacketKind, UNREACHABLE, nat,
+    ETH_IPV4, ETH_IPV6, ETH_LEN, FRAGMENT_OFFSET, Header, IP_LEN, MORE_FRAGMENTS, Packet, PacketKind,
+    UNREACHABLE, nat,
 };
+use crate::conntrack::ends::ends;
 use crate::conntrack::tables::find;
 
 /// Turns a task's IPv4 packet into IPv6 if it is a reply to an IPv6 client. Returns whether it did. The caller must parse
@@ -46,7 +48,7 @@ fn widen(packet: &mut Packet) -> Option<()> {
         packet.recall_ports();
     }
     let flow = find(&packet.key()).filter(|flow| flow.get().kind == Kind::Published as u8)?;
-    let ends = Some(crate::ipv6::ends(flow)).filter(|ends| ends.is_set())?;
+    let ends = Some(ends(flow)).filter(|ends| ends.is_set())?;
     crate::ipv6::set_node(&ends.outside);
     let (skb, mut l4) = (packet.skb, ETH_LEN + HEADER_LEN);
     let mut fields = ipv6::fields(packet.total - IP_LEN as u16, packet.protocol, packet.ttl);

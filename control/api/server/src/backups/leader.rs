@@ -321,9 +321,9 @@ impl Runner<'_> {
     }
 }
 
-/// Returns the nodes whose tasks run the image `reference`.
+/// Returns the nodes whose tasks run or have run the image `reference`.
 fn users(store: &Store, reference: &str) -> BTreeSet<NodeId> {
-    let tasks = store.tasks().filter(|it| it.may_be_running() && it.spec.container.image == reference);
+    let tasks = store.tasks().filter(|it| it.spec.container.image == reference);
     tasks.filter_map(|task| task.node).collect()
 }
 

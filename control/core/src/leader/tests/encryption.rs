@@ -43,7 +43,7 @@ fn encrypted(nodes: u32) -> VirtualCluster {
 
 fn behind_nat(number: u8) -> JoinNode {
     let mut join = join_request(number.into());
-    join.description.addresses = vec![HOME];
+    join.description.addresses = vec![HOME.into()];
     JoinNode {
         addr: HOME.into(),
         data_path_addr: HOME.into(),

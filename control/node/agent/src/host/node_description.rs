@@ -65,8 +65,10 @@ impl Describer {
 
     /// Returns the current description of this node. Blocks while reading `/proc`.
     pub fn describe(&self) -> NodeDescription {
-        // `Self::engine` truncates this list.
-        let published_on = self.engine.lock().unwrap_or_else(PoisonError::into_inner).published_on.clone();
+        // `Self::engine` truncates the lists of addresses.
+        let EngineInfo { published_on, ipv6_addresses, .. } =
+            self.engine.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let (ipv4, ipv6) = (addresses(&published_on).into_iter(), ipv6_addresses.into_iter());
         NodeDescription {
             hostname: hostname(),
             os: std::env::consts::OS.to_owned(),
@@ -79,7 +81,7 @@ impl Describer {
             routes: routes(&read("/proc/net/route")),
             listening: listening::now(),
             volumes: None,
-            addresses: addresses(&published_on),
+            addresses: ipv4.map(IpAddr::V4).chain(ipv6.map(IpAddr::V6)).collect(),
         }
     }
 }

@@ -26,7 +26,7 @@ pub struct Source<'a> {
 
 /// Returns the node's main address in the IP version of `other`, if it has one.
 pub fn address_like(node: &Node, other: IpAddr) -> Option<IpAddr> {
-    let mut all = [node.status.data_path_addr].into_iter().chain(node.description.all_addresses());
+    let mut all = [node.status.data_path_addr].into_iter().chain(node.description.addresses.iter().copied());
     all.find(|own| own.is_ipv4() == other.is_ipv4())
 }
 

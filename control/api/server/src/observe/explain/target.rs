@@ -254,7 +254,7 @@ fn node_at(store: &Store, address: IpAddr) -> Option<&Arc<Node>> {
     let has_address = |node: &&Arc<Node>| {
         [node.status.addr, node.status.data_path_addr, node.status.number()].contains(&address)
     };
-    let reports_address = |node: &&Arc<Node>| node.description.all_addresses().any(|own| own == address);
+    let reports_address = |node: &&Arc<Node>| node.description.addresses.contains(&address);
     let nodes = store.nodes().filter(has_address).chain(store.nodes().filter(reports_address));
     nodes.min_by_key(|node| node.status.state.is_down_or_left())
 }

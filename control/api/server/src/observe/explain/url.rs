@@ -1,6 +1,6 @@
 //! Explains a request to the gateway. It selects and admits with [`mesh_core::route`], as the gateway does.
 
-use std::net::{IpAddr, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use axum::http::Uri;
@@ -68,7 +68,7 @@ fn obstacle(check: &str, detail: String, fix: impl Into<String>) -> Stop {
 /// Returns whether `node` reports `address` as its own or as that of its router.
 fn has_address(node: &Node, address: IpAddr) -> bool {
     [Some(node.status.addr), node.status.nat_addr].contains(&Some(address))
-        || node.description.all_addresses().any(|own| own == address)
+        || node.description.addresses.contains(&address)
         || node.description.engine.candidates.contains(&address)
 }
 
@@ -276,11 +276,8 @@ impl Explainer<'_> {
         let verdict = list.zip(client).map(|(list, client)| policy_verdict(list, client, port));
         match client {
             Some(client) if verdict == Some(Verdict::Denied) => {
-                let fix = if client.to_canonical().is_ipv4() {
-                    format!("meshctl service update --allow-client-add {client}:{port} {name}")
-                } else {
-                    format!("use {ROUTE_CLIENTS} instead, which accepts IPv6 addresses")
-                };
+                let rule = SocketAddr::new(client.to_canonical(), port);
+                let fix = format!("meshctl service update --allow-client-add {rule} {name}");
                 return Err(obstacle("policy", format!("{CLIENTS} of {name} does not allow {client}"), fix));
             }
             Some(client) if route.is_some_and(|route| !route.admits(client)) => {

@@ -117,12 +117,15 @@ impl GatewayRenderer {
 }
 
 /// Returns the addresses of all nodes. A worker could claim a proxy's address, so only gateway nodes need no proof.
+/// Neither do IPv6 addresses, which nothing proves.
 fn node_addresses(set: &AssignmentSet) -> Vec<IpAddr> {
     let gateways = set.networks.get(&GATEWAY_NETWORK).into_iter().flat_map(|it| it.gateways.keys());
     let claimed = gateways
         .filter_map(|node| set.peers.get(node))
         .flat_map(|peer| peer.addresses.iter().copied().chain([peer.address]));
-    set.peers.values().filter(|peer| !peer.is_unproven).map(|peer| peer.address).chain(claimed).collect()
+    let ipv6 = set.peers.values().flat_map(|peer| &peer.addresses).copied().filter(IpAddr::is_ipv6);
+    let proven = set.peers.values().filter(|peer| !peer.is_unproven).map(|peer| peer.address);
+    proven.chain(claimed).chain(ipv6).collect()
 }
 
 fn service(set: &AssignmentSet, view: &ServiceView, upstream: Upstream) -> Service {
