@@ -101,7 +101,6 @@ fn check_releases(lab: &Lab, deploy: &str) {
 }
 
 #[test]
-#[ignore = "slow; run with `make test-full PARTS=stack`"]
 fn release_sends_only_changed_layers() {
     check_releases(&Lab::up("build", 2), "meshctl stack deploy --build --builder buildah");
 }
