@@ -155,7 +155,7 @@ fn egress_rejects_unroutable_and_reserved_destinations() {
             let reply = if is_ipv6() && is_routed && matches!(sent.body, Body::Tcp { .. }) {
                 tcp(&to, ANN_PORT, RST | ACK).no_payload().seq(0, 1001).smac(gateway)
             } else {
-                error(GATEWAY, "10.0.1.10", 3, 0, 0, &sent)
+                error(GATEWAY, "10.0.1.10", 3, if is_ipv6() && is_routed { 3 } else { 0 }, 0, &sent)
             };
             world.task(ANN_IF, &sent).rejected(DropReason::NoRoute, ANN_IF, reply.generated());
         }

@@ -70,8 +70,8 @@ const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "source and destination swapped",
         file: "packet/nat.rs",
-        original: "poke_addresses(packet.skb, outer.src, outer.dst, addresses)",
-        replacement: "poke_addresses(packet.skb, outer.dst, outer.src, addresses)",
+        original: "poke_addresses(packet.skb, new.src, new.dst, addresses)",
+        replacement: "poke_addresses(packet.skb, new.dst, new.src, addresses)",
     },
     Mutant {
         name: "reverse entry lost",
@@ -184,7 +184,7 @@ const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "packet quoted in an ICMP error not rewritten",
         file: "packet/nat.rs",
-        original: "packet.skb.store(at, &quote)?;",
+        original: "skb.store(l4, &quote)?;",
         replacement: "",
     },
     Mutant {

@@ -486,8 +486,10 @@ fn task_is_refused_at_every_address_of_another_node() {
         assert_eq!(world.task(BOB_IF, &syn(BOB_PORT, to)).output.cb[..2] == [2, BOB_IF], refused, "{to}");
         assert_eq!(world.new_drops(), Vec::from_iter(refused.then_some(DropReason::PolicyAllow)));
     }
-    // A reported address has no effect on an outside client that has this address.
-    world.uplink(&syn("9.9.9.9:40000", PUBLISHED)).redirected();
+    // A reported IPv4 address has no effect on an outside client that has this address. An IPv6 address counts as a node.
+    world.uplink(&syn("9.9.9.9:40000", PUBLISHED));
+    assert_eq!(world.new_drops(), Vec::from_iter(is_ipv6().then_some(DropReason::PolicyAllow)));
+    world.uplink(&syn("8.8.8.8:40000", PUBLISHED)).redirected();
 }
 
 #[test]

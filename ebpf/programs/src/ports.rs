@@ -30,11 +30,15 @@ pub fn is_foreign(skb: Skb) -> bool {
         return half(12) != ETH_IPV6.to_be() || is_foreign_ipv6(skb);
     }
     let (protocol, port) = ((half(22) >> 8) as u8, Be16::from_raw(half(36)));
-    contains(&FOREIGN_PORTS, port)
+    is_foreign_port(port)
         && (protocol == TCP || (protocol == UDP && !is_between_nodes(Be16::from_raw(half(34)), port)))
         && half(14) as u8 == 0x45
         && half(20) & FRAGMENTED.to_be() == 0
-        && !contains(&EGRESS_PORTS, port)
+}
+
+#[inline(always)]
+fn is_foreign_port(port: Be16) -> bool {
+    contains(&FOREIGN_PORTS, port) && !contains(&EGRESS_PORTS, port)
 }
 
 #[inline(always)]
@@ -47,7 +51,7 @@ fn is_foreign_ipv6(skb: Skb) -> bool {
     }
     // SAFETY: the bounds check above ensures that both reads are within the packet. Both offsets are even.
     let (protocol, port) = unsafe { (half_at(data + 20) as u8, Be16::from_raw(half_at(data + 56))) };
-    matches!(protocol, TCP | UDP) && contains(&FOREIGN_PORTS, port) && !contains(&EGRESS_PORTS, port)
+    matches!(protocol, TCP | UDP) && is_foreign_port(port)
 }
 
 /// Returns whether a datagram with these ports may be a tunnel packet, an encrypted packet, a probe or a probe's reply.
