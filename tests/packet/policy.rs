@@ -488,7 +488,7 @@ fn task_is_refused_at_every_address_of_another_node() {
     }
     // A reported IPv4 address has no effect on an outside client that has this address. An IPv6 address counts as a node.
     world.uplink(&syn("9.9.9.9:40000", PUBLISHED));
-    assert_eq!(world.new_drops(), Vec::from_iter(is_ipv6().then_some(DropReason::PolicyAllow)));
+    assert_eq!(world.new_drops(), Vec::from_iter(family::is_ipv6().then_some(DropReason::PolicyAllow)));
     world.uplink(&syn("8.8.8.8:40000", PUBLISHED)).redirected();
 }
 
