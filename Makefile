@@ -164,6 +164,12 @@ test_in_vm = tests=$$(cargo test $(WORKSPACE) --test $(1) --no-run --message-for
     --config profile.dev.package.mesh-tests.opt-level=2 | \
     sed -n 's|.*"executable":"\([^"]*/deps/$(1)-[^"]*\)".*|\1|p'); $(SUDO) tests/vm/run $(2) "$$tests"
 
+.PHONY: docs
+docs: SOURCE_URL ?= file://$(CURDIR)
+docs: ## build the documentation's site in target/docs/book, and check its links
+	@.ci/setup docs
+	@PATH=$(TOOLS)/mdbook/bin:$$PATH docs/site/build $(TARGET)/docs $(SOURCE_URL)
+
 .PHONY: reference
 reference: setup ## regenerate the pages in docs/reference from the code
 	@MESH_UPDATE_REFERENCE=1 cargo test $(WORKSPACE) --lib --bins --test structure --quiet -- reference_page_is_current
