@@ -6,6 +6,7 @@ use mesh_api::engine::node::Node;
 use mesh_api::engine::service::{NAMESPACE_LABEL, Service, TaskSpec};
 use mesh_api::engine::task::Task;
 use mesh_api::human::{printable, short_task_name};
+use mesh_api::label::{Route, Scheme};
 use mesh_api::map::{ClusterUsage, EdgeRequests, MapEdge, ServiceMap};
 use mesh_api::mesh::{PathRoute, PeerPath, Rollout, Vip};
 use mesh_api::percent_encode;
@@ -287,7 +288,13 @@ async fn explain_arguments(daemon: &Daemon, edge: &MapEdge) -> Result<Option<(St
             (edge.caller.name.as_str(), if edge.port == 0 { 443 } else { edge.port.into() })
         }
         ("route", "service") if !edge.caller.name.starts_with('*') => {
-            return Ok(Some((EXAMPLE_CLIENT.to_owned(), format!("https://{}", edge.caller.name))));
+            let (name, spec) = (&edge.caller.name, find_service(daemon, host).await?.spec);
+            let is_plain = |it: &Route| {
+                it.scheme == Scheme::Http
+                    && it.to_string().trim_end_matches('/') == name.trim_end_matches('/')
+            };
+            let scheme = if spec.routing().routes.iter().any(is_plain) { "http" } else { "https" };
+            return Ok(Some((EXAMPLE_CLIENT.to_owned(), format!("{scheme}://{name}"))));
         }
         ("outside", "service") => {
             let ports = find_service(daemon, host).await?.endpoint.ports;

@@ -11,6 +11,7 @@ use mesh_core::store::{Store, VolumeObstacle};
 use mesh_core::time::Timestamp;
 
 use crate::finding::Finding;
+use crate::replicas::LOOP_FAILURES;
 use crate::{Facts, nodes};
 
 /// Time before a certificate's expiry from which a failed renewal is critical.
@@ -19,8 +20,18 @@ const EXPIRY_CRITICAL: Duration = Duration::from_hours(7 * 24);
 pub fn find(Facts { store, now, .. }: &Facts) -> Vec<Finding> {
     let labels = LabelFindings::of(store).invalid.into_iter();
     let labels = labels.map(|cause| Problem::new(Kind::Label, Warning, cause, "meshctl inspect NAME"));
-    let settings = labels.chain(unfinished_switch(store)).chain(certificates(store, *now));
+    let settings =
+        labels.chain(unfinished_switch(store)).chain(short_history(store)).chain(certificates(store, *now));
     settings.map(Finding::from).chain(routes(store)).chain(volumes(store)).collect()
+}
+
+/// Returns advice if the task history is too short to show a crash loop.
+fn short_history(store: &Store) -> Option<Problem> {
+    let limit = store.cluster()?.spec.task_history_limit;
+    let cause = format!("the task history limit of {limit} is too low to detect and notify crash loops");
+    let advice =
+        Problem::new(Kind::ServiceUnhealthy, Advice, cause, "meshctl swarm update --task-history-limit 5");
+    (limit <= LOOP_FAILURES as u64).then_some(advice)
 }
 
 /// Returns a problem if a live node has not reached the encryption setting in the cluster's spec.

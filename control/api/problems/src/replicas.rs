@@ -18,7 +18,7 @@ const STARTUP_MAX: Duration = Duration::from_mins(5);
 /// Time for which a new task may wait for a node, as it does while the leader places its new volumes.
 const PLACEMENT_MAX: Duration = Duration::from_secs(2);
 /// Number of failures of one replica that make a crash loop.
-const LOOP_FAILURES: usize = 3;
+pub const LOOP_FAILURES: usize = 3;
 /// Maximum time from the first to the last of those failures.
 const LOOP_SPAN_MAX: Duration = Duration::from_mins(30);
 /// Minimum time without a failure after which a crash loop has ended.

@@ -20,12 +20,19 @@ const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// Time that a replacement has to listen, unless it has [`START_GRACE`](crate::label::START_GRACE).
 const DEFAULT_GRACE: Duration = Duration::from_mins(10);
 
-/// Returns the succession of the new `task`, or `None` if its replica has not had a successful start yet.
+/// Returns the succession of the new `task`, or `None` if no start of its service has succeeded yet.
 pub(super) fn of(draft: &Draft<'_>, service: &Service, task: &Task) -> Option<Box<Succession>> {
     if service.spec.mode.is_job() {
         return None;
     }
-    let old = predecessor(draft.store(), task)?;
+    let timeout = service.spec.labels.parsed().hold.max(DEFAULT_HOLD);
+    let Some(old) = predecessor(draft.store(), task) else {
+        // A replica that scaling adds is expected to listen where the first replica does.
+        let first = draft.store().slot_tasks(service.id, 1).find(|it| serves(it));
+        let ports = first.map(|it| listening(it)).filter(|it| !it.is_empty())?;
+        let required = required(service, &ports);
+        return Some(Box::new(Succession { ports, required, timeout, ..Succession::default() }));
+    };
     let ports = listening(&old);
     let earlier = old.succession.as_deref().cloned().unwrap_or_default();
     let has_started = old.running_at.is_some_and(|at| {
@@ -41,7 +48,7 @@ pub(super) fn of(draft: &Draft<'_>, service: &Service, task: &Task) -> Option<Bo
     Some(Box::new(Succession {
         required: required(service, &ports),
         ports,
-        timeout: service.spec.labels.parsed().hold.max(DEFAULT_HOLD),
+        timeout,
         grace: overlaps.then(|| start_grace(task)),
         failed_starts: if has_started { 0 } else { failed_starts },
     }))

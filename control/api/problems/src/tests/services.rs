@@ -71,6 +71,13 @@ fn crash_loop_is_a_problem_between_crashes() {
 }
 
 #[test]
+fn task_history_that_hides_crash_loops_is_advice() {
+    let mut cluster = VirtualCluster::new(1, 1);
+    cluster.update_cluster(|spec| spec.task_history_limit = 3).unwrap();
+    assert_eq!(listed(&cluster), ["advice cluster service-unhealthy"]);
+}
+
+#[test]
 fn unplaced_task_and_slow_start_name_their_cause() {
     let mut cluster = VirtualCluster::new(2, 1);
     cluster.set_image_behaviour(BAD, Behaviour { step: seconds(3600), ..Behaviour::default() });

@@ -173,11 +173,7 @@ impl Runner<'_> {
     /// Performs the run. Fails only if its progress cannot be stored.
     async fn perform(&self) -> Result<(), ApiError> {
         tracing::info!(number = self.run.number, "backup started");
-        // No task is frozen for a repository that cannot be written.
-        if let Err(error) = self.restic.test().await {
-            self.record_error(error.to_string()).await?;
-        } else {
-            self.save_volumes().await?;
+        if self.save_volumes().await? {
             self.save_images_and_state().await?;
             self.maintain().await?;
         }
@@ -185,13 +181,13 @@ impl Runner<'_> {
         self.record(|backups| backups.end_run(now())).await
     }
 
-    /// Makes the snapshots that `write` produces count, and records the outcome.
+    /// Makes the snapshots that `write` produces count, and records the outcome. Returns whether they count.
     async fn save(
         &self,
         items: &[Item],
         is_partial_run: bool,
         write: impl Future<Output = Result<Vec<Written>, ApiError>>,
-    ) -> Result<(), ApiError> {
+    ) -> Result<bool, ApiError> {
         let save = async {
             let late = |_| conflict(format!("it took more than {} hours", ITEM_TIMEOUT.as_secs() / 3600));
             let written = timeout(ITEM_TIMEOUT, write).await.map_err(late)??;
@@ -200,22 +196,29 @@ impl Runner<'_> {
             Ok::<u64, ApiError>(written.iter().map(|it| it.data_added).sum())
         };
         match save.await {
-            Ok(added) => self.record(|backups| backups.record_saved(items, added)).await,
+            Ok(added) => self.record(|backups| backups.record_saved(items, added)).await.map(|()| true),
             Err(error) => {
                 let names: Vec<_> = items.iter().map(Item::to_string).collect();
-                self.record_error(format!("cannot save {}: {error}", names.join(" and "))).await
+                self.record_error(format!("cannot save {}: {error}", names.join(" and ")))
+                    .await
+                    .map(|()| false)
             }
         }
     }
 
-    async fn save_volumes(&self) -> Result<(), ApiError> {
-        let mut attempted = BTreeSet::new();
+    /// Returns `false` if it has given up because the repository cannot be written.
+    async fn save_volumes(&self) -> Result<bool, ApiError> {
+        let (mut attempted, mut is_writable) = (BTreeSet::new(), false);
         // A run can take hours, during which volumes move.
         loop {
+            // No task is frozen for a repository that cannot be written.
+            if !is_writable && let Err(error) = self.restic.test().await {
+                return self.record_error(error.to_string()).await.map(|()| false);
+            }
             let store = self.api.store().await?;
             let is_new = |it: &Capture| it.items.iter().any(|item| !attempted.contains(item));
-            let Some(capture) = captures(&store).into_iter().find(is_new) else { return Ok(()) };
-            self.save(&capture.items, false, self.write_volumes(&store, &capture)).await?;
+            let Some(capture) = captures(&store).into_iter().find(is_new) else { return Ok(true) };
+            is_writable = self.save(&capture.items, false, self.write_volumes(&store, &capture)).await?;
             attempted.extend(capture.items);
         }
     }
@@ -276,7 +279,7 @@ impl Runner<'_> {
             let data = stream::iter([Ok(snapshot.into())]);
             Ok(vec![self.restic.write(&Item::State, self.run.started_at, data).await?])
         };
-        self.save(&[Item::State], is_partial_run, write).await
+        self.save(&[Item::State], is_partial_run, write).await.map(drop)
     }
 
     /// Saves an image from one of `nodes`. Prefers a manager, because nothing verifies a worker's archive until a restore.

@@ -196,7 +196,17 @@ impl Explainer<'_> {
             "{host} is outside the networks of {name}; mesh neither tests nor encrypts the route to it"
         );
         self.checks.push(unchecked("network", detail));
-        let egress = self.check_egress(source, endpoint, &addresses).await;
+        let mut egress = self.check_egress(source, endpoint, &addresses).await;
+        // A program that is refused over IPv4 tries the name's IPv6 addresses.
+        if egress.status == CheckStatus::Failed
+            && host.parse::<IpAddr>().is_err()
+            && let Ok((ipv6, _)) = self.look_up(source, "AAAA").await
+            && ipv6.first().is_some_and(|first| source.check_ip_version(store, *first).is_ok())
+            && let allowed = self.check_egress(source, endpoint, &ipv6).await
+            && allowed.status == CheckStatus::Ok
+        {
+            egress = passed("policy", format!("{}, so only IPv6 works", allowed.detail));
+        }
         let denial = (egress.status == CheckStatus::Failed).then(|| egress.clone());
         self.checks.extend(denial.is_none().then_some(egress));
         // If the target is a published port on a node, continue as for a task on the backend's node that connects to

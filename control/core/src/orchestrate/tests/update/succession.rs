@@ -100,6 +100,17 @@ fn replacement_requires_published_ports_on_which_old_task_listens() {
 }
 
 #[test]
+fn added_replica_awaits_the_ports_of_the_first() {
+    let (mut cluster, service) = serving(UpdateOrder::StartFirst, PublishMode::Ingress);
+    let first = cluster.live(service)[0].id;
+    report_ports(&mut cluster, first, &[80, 9090]);
+    cluster.scale_service(service, 2).unwrap();
+    cluster.run_for(secs(1));
+    let added = cluster.live(service).remove(1).succession.unwrap();
+    assert_eq!((added.ports, added.required, added.grace), ([80, 9090].into(), [80].into(), None));
+}
+
+#[test]
 fn rollout_fails_if_replacement_never_listens_on_the_new_target_port() {
     use crate::rollout::{Failure, Observer, State};
     let (mut cluster, service) = serving(UpdateOrder::StopFirst, PublishMode::Ingress);
