@@ -1,5 +1,5 @@
 //! Keeps a spare copy on this manager of each image that a service or a rollback needs and that no registry can supply.
-//! `docs/guides/images.md` describes it for users.
+//! `docs/reference/images.md` describes it for users.
 //!
 //! Every manager runs an [`ImageKeeper`] on its own copy of the store. The leader only locates and relays the images
 //! (`mesh_manager::rpc_services::images`). The pure functions in [`plan`] decide what to copy and what to give up.

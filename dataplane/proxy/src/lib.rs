@@ -2,8 +2,8 @@
 //!
 //! The [`gateway`] accepts clients from outside the cluster and applies the routes. The [`request_proxy`] accepts the
 //! node's own tasks. They are separate processes that share `serve`, which faces the clients, and [`forward`], which
-//! balances, pools and retries. hyper and rustls do all parsing. `docs/concepts/gateway.md` and `docs/guides/requests.md`
-//! describe the behaviour.
+//! balances, pools and retries. hyper and rustls do all parsing. `docs/concepts/gateway.md` and
+//! `docs/reference/request-proxy.md` describe the behaviour.
 
 pub mod forward;
 pub mod gateway;

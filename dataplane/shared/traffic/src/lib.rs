@@ -7,7 +7,7 @@
 //! ```
 //!
 //! `control/node/agent/src/network/recorder.rs` feeds the [`History`] on each node.
-//! `docs/guides/service-map.md` describes the map for users.
+//! `docs/reference/service-map.md` describes the map for users.
 //!
 //! # Examples
 //!

@@ -1,5 +1,5 @@
-//! Garbage collection of the images that the cluster has fetched to this node. `docs/guides/images.md` describes it for
-//! users.
+//! Garbage collection of the images that the cluster has fetched to this node. `docs/reference/images.md` describes it
+//! for users.
 //!
 //! [`FetchedImages`] records the fetched images. [`ImageCollector`] periodically gathers facts about each image from
 //! the leader, the other nodes and the registry. The pure function `policy::decide` decides whether an image is
