@@ -123,7 +123,7 @@ fn lab_commands_in_sites_guide_succeed() {
 #[test]
 #[ignore = "slow"]
 fn secret_can_be_migrated_from_real_swarm_as_documented() {
-    const PAGE: &str = "docs/getting-started/migrating-from-swarm.md";
+    const PAGE: &str = "docs/migrating/swarm.md";
     let (lab, dir) = (Lab::native("migrate"), tempfile::tempdir().unwrap());
     let run = |script: &str| shell(&lab, dir.path(), script);
     run(&script("docs/getting-started/requirements.md", None));

@@ -247,7 +247,7 @@ fn wildcard_is_validated_by_dynamic_update() {
 fn wildcard_is_validated_by_hook() {
     let dir = tempfile::tempdir().unwrap();
     let hook = dir.path().join("hook");
-    let guide = include_str!("../../docs/guides/certificates.md");
+    let guide = include_str!("../../docs/reference/certificates.md");
     let script = guide.split("```").find_map(|block| block.strip_prefix("sh\n")).unwrap();
     fs::write(
         &hook,

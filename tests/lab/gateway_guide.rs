@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use crate::gateway::{HOST, URL, curl, wait_served};
 use crate::harness::Lab;
-use crate::routes::{GUIDE, block_after, block_in};
+use crate::routes::block_in;
 
 const FLOATING: &str = "192.0.2.100";
 
@@ -55,6 +55,7 @@ fn floating_address_survives_node_and_gateway_failures() {
 fn hosts_move_from_traefik_through_the_fallback() {
     let (lab, dir) = (Lab::up("leave", 2), tempfile::tempdir().unwrap());
     let run = |script: &str| lab.shell(dir.path(), script).ok();
+    let block_after = |text: &str| block_in("docs/guides/own-proxy.md", text);
     let traefik = run("printf %s ${XDG_CACHE_HOME:-$HOME/.cache}/mesh/tools/traefik/bin/traefik");
     crate::docker::copy_program(&traefik, &dir.path().join("root"));
     run("tar -C root -c . | meshctl image import - traefik:3");
@@ -71,7 +72,7 @@ fn hosts_move_from_traefik_through_the_fallback() {
         });
     };
     wait_for_issuer("cert.pem");
-    let steps = crate::docs::commands(GUIDE, Some("Move from Traefik"));
+    let steps = crate::docs::commands("docs/migrating/traefik.md", Some("Move one host at a time"));
     run(&steps[0].1);
     lab.wait("the fallback", || (lab.ctl(&["explain", "https://app.example.com/"]).code == 0).then_some(()));
     wait_for_issuer("cert.pem");

@@ -321,7 +321,7 @@ fn shop_returns_on_new_nodes_with_certificate_and_rows() {
     let (lab, laptop) = (&shop.lab, Laptop::new(&shop.lab));
     let ca = Pebble::start(lab, DIRECT, 90 * 86_400).with_mock_dns();
     ca.point(HOST, 1);
-    let build = docs::commands("docs/guides/deploy-from-source.md", Some("Release the example stack"));
+    let build = docs::commands("docs/guides/example-stack.md", Some("Release the example stack"));
     let route = format!(
         "echo '  proxy: {{deploy: {{labels: {{mesh.https: \"{HOST}:80\"}}}}}}' >>compose.override.yaml"
     );

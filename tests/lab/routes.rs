@@ -3,10 +3,10 @@
 use crate::gateway::{URL, curl, wait_served};
 use crate::harness::Lab;
 
-pub const GUIDE: &str = "docs/guides/https.md";
+const GUIDE: &str = "docs/guides/https.md";
 
 /// Returns the first code block of the guide after `text`.
-pub fn block_after(text: &str) -> String {
+fn block_after(text: &str) -> String {
     block_in(GUIDE, text)
 }
 

@@ -264,7 +264,7 @@ fn is_of(task: &Value, release: &str) -> bool {
 }
 
 fn documented_commands() -> Vec<String> {
-    let commands = docs::commands("docs/guides/compose.md", Some("Deploy the example stack"));
+    let commands = docs::commands("docs/guides/example-stack.md", Some("Deploy the example stack"));
     commands.into_iter().map(|(_, command)| command).collect()
 }
 

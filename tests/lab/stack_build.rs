@@ -165,7 +165,7 @@ fn example_stack_is_released_with_one_command() {
     let laptop = Laptop::new(&shop.lab);
     // The vfs driver would copy the whole base image for each build step.
     laptop.run(&format!("sed -i s/vfs/overlay/ storage.conf; cp -r {}/docs .", docs::REPOSITORY)).0.ok();
-    let commands = docs::commands("docs/guides/deploy-from-source.md", Some("Release the example stack"));
+    let commands = docs::commands("docs/guides/example-stack.md", Some("Release the example stack"));
     let (database, mut last) = (task_ids(&shop.lab, "shop_db"), 0);
     for (_, command) in &commands[1..] {
         let (ran, sent) = laptop.run(&format!("{}\n{command}", commands[0].1));

@@ -1,4 +1,4 @@
-# The image of the shop's own services. docs/guides/deploy-from-source.md shows how to create shop/debian.
+# The image of the shop's own services. docs/guides/example-stack.md shows how to create shop/debian.
 FROM shop/debian
 ARG RELEASE=1
 ENV RELEASE=$RELEASE

@@ -1,4 +1,4 @@
-# An example shop. To deploy it, see "Deploy the example stack" in docs/guides/compose.md.
+# An example shop. To deploy it, see "Deploy the example stack" in docs/guides/example-stack.md.
 #
 #   proxy (nginx) -> web (Node.js, WebSockets) -> app (gunicorn) -> orders (gRPC) -> db (PostgreSQL)
 #

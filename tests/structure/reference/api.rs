@@ -70,7 +70,7 @@ const DOCKER_INTRODUCTION: &str = "
 ## Docker Engine routes
 
 [Docker's API reference](https://docs.docker.com/reference/api/engine/) describes the parameters and responses of these
-routes, and [Migrating from Swarm](../getting-started/migrating-from-swarm.md) lists the differences. A path can start
+routes, and [Migrating from Swarm](../migrating/swarm.md) lists the differences. A path can start
 with an API version, such as `/v1.41`. `POST /exec/{id}/attach` is not a Docker route; meshd uses it to relay an exec
 session to the task's node.
 
