@@ -105,6 +105,7 @@ tmpfs=false lab_part disks '' backup:: disks:: recovery:: state_files::
 tmpfs=false lab_part volumes '' volume
 tmpfs=false lab_part repository backup repository::
 tmpfs=false lab_part repository-faults backup repository_faults::
+tmpfs=false lab_part tutorial '' tutorials::production::
 lab_part updates clients proxies:: updates::
 lab_part hold clients hold::
 lab_part explain '' explain_traffic::

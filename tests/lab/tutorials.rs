@@ -7,6 +7,7 @@
 
 mod compare;
 mod pattern;
+mod production;
 pub mod terminal;
 mod transcript;
 
