@@ -171,7 +171,7 @@ docs: ## build the documentation's site in target/docs/book, and check its links
 	@PATH=$(TOOLS)/mdbook/bin:$$PATH docs/site/build $(TARGET)/docs $(SOURCE_URL)
 
 .PHONY: reference
-reference: setup ## regenerate the pages in docs/reference from the code
+reference: setup ## regenerate the generated pages in docs/reference
 	@MESH_UPDATE_REFERENCE=1 cargo test $(WORKSPACE) --lib --bins --test structure --quiet -- reference_page_is_current
 
 .PHONY: fixtures

@@ -9,9 +9,8 @@ use crate::run::import_busybox;
 pub const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// Prefixes of the commands that these tests skip. A lab has neither systemd nor an SSH server, `tests/vm` installs
-/// the package, `make demo` is covered by [`crate::demo`], and `make test` is what runs these tests.
-const SKIPPED: [&str; 6] =
-    ["apt ", "systemctl ", "ssh ", "meshctl -H unix:///tmp/mesh.sock ", "make demo", "make test"];
+/// the package, and `make demo` is covered by [`crate::demo`].
+const SKIPPED: [&str; 5] = ["apt ", "systemctl ", "ssh ", "meshctl -H unix:///tmp/mesh.sock ", "make demo"];
 
 /// Returns the prompt and the text of each command in a Markdown page, such as `("node1", "meshctl node ls")`. The
 /// prompt of a plain `$` is empty. With a `heading`, returns only the commands of that second-level section.
@@ -50,13 +49,13 @@ fn shell(lab: &Lab, dir: &Path, script: &str) -> String {
 
 /// Runs the commands of a documentation page on two lab nodes that are not in a cluster yet. The shell prompt of each
 /// command, such as `node1`, selects the machine.
-fn run_on_two_machines(page: &str) {
+fn run_on_two_machines(page: &str, heading: Option<&str>) {
     let (lab, dir) = (Lab::up("tutorial", 2), tempfile::tempdir().unwrap());
     for node in [2, 1] {
         lab.ctl_on(node, &["swarm", "leave", "--force"]).ok();
     }
     let mut token = String::new();
-    for (prompt, command) in commands(page, None) {
+    for (prompt, command) in commands(page, heading) {
         let command = match prompt.as_str() {
             // In the documentation, the prompt `nodes` marks a command to run on every node. Run such a command only
             // once, because both test nodes share this machine's file system.
@@ -94,13 +93,29 @@ fn uninstall_removes_only_installed_files() {
 
 #[test]
 fn readme_commands_succeed() {
-    run_on_two_machines("README.md");
+    run_on_two_machines("README.md", Some("Quick start"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn readme_deploys_its_compose_file() {
+    let (lab, dir) = (Lab::up("readme", 3), tempfile::tempdir().unwrap());
+    let (text, shop) = (include_str!("../../README.md"), dir.path().join("shop"));
+    fs::create_dir(&shop).unwrap();
+    fs::write(shop.join("compose.yaml"), text.split("```").nth(1).unwrap().strip_prefix("yaml").unwrap())
+        .unwrap();
+    let script = script("README.md", Some("# mesh")).replace("curl", "meshctl lab exec client -- curl");
+    let output = shell(&lab, &shop, &script);
+    for expected in ["port 8080/tcp on every node", "client=192.0.2.200:", "requests=1 ok=1", "shop_default"]
+    {
+        assert!(output.contains(expected), "{expected}: {output}");
+    }
 }
 
 #[test]
 #[ignore = "slow"]
 fn commands_in_first_cluster_tutorial_succeed() {
-    run_on_two_machines("docs/getting-started/first-cluster.md");
+    run_on_two_machines("docs/getting-started/first-cluster.md", None);
 }
 
 #[test]

@@ -61,6 +61,17 @@ fn documented_guarantees_cite_tests_that_exist() {
     assert!(errors.is_empty(), "{}:\n{}", guarantees::PAGE, errors.join("\n"));
 }
 
+/// mdBook omits a page that is not in the table of contents.
+#[test]
+fn table_of_contents_lists_every_page() {
+    let sources = Sources::of_repository();
+    let contents = sources.text("docs/SUMMARY.md");
+    let pages = sources.markdown_files().filter_map(|(file, _)| file.strip_prefix("docs/"));
+    let missing: Vec<_> =
+        pages.filter(|it| *it != "SUMMARY.md" && !contents.contains(&format!("]({it})"))).collect();
+    assert!(missing.is_empty(), "docs/SUMMARY.md lacks {missing:?}");
+}
+
 #[test]
 fn lab_tests_in_ci_are_within_budget() {
     let sources = Sources::of_repository();

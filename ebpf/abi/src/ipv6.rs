@@ -70,8 +70,8 @@ impl Address {
             == 0
     }
 
-    /// Returns the IPv4 address that this address stands for in a NAT64 prefix of 96 bits: 64:ff9b::/96 (RFC 6052), or
-    /// one in 64:ff9b:1::/48 (RFC 8215).
+    /// Returns the IPv4 address that this address stands for in a NAT64 prefix of 96 bits: `64:ff9b::/96` (RFC 6052), or
+    /// one in `64:ff9b:1::/48` (RFC 8215).
     #[inline(always)]
     pub const fn embedded(&self) -> Option<Be32> {
         if self.words[0].get() == 0x0064_ff9b { Some(self.words[3]) } else { None }

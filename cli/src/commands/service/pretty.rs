@@ -218,7 +218,7 @@ impl Page {
         }
     }
 
-    /// Appends the container's capabilities, sysctls and ulimits. Also appends the "Host access" section, which lists
+    /// Appends the container's capabilities, sysctls and ulimits. Also appends the "Options" section, which lists labels such as
     /// privileged mode, devices, `/dev/shm` size and security options.
     fn privileges(&mut self, container: &ContainerSpec) {
         let capabilities = [("Add", &container.capability_add), ("Drop", &container.capability_drop)];
@@ -230,7 +230,7 @@ impl Page {
             let value = container.labels.get(label)?;
             Some(format!(" {label}={}", if value.starts_with('{') { "(custom profile)" } else { value }))
         });
-        self.section("Host access:", options);
+        self.section("Options:", options);
         self.section("SysCtls:", container.sysctls.iter().map(|(name, value)| format!(" {name}: {value}")));
         let limits = container.ulimits.iter();
         self.section("Ulimits:", limits.map(|it| format!(" {}: {}:{}", it.name, it.soft, it.hard)));
