@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg(not(feature = "lab"))]
+    #[cfg(all(target_os = "linux", not(feature = "lab")))]
     fn lab_commands_suggest_rebuilding_when_lab_feature_is_off() {
         let message = socket(&["--node", "n2"]).unwrap_err().to_string();
         assert!(message.contains("`make build`") && message.lines().count() == 1, "{message}");

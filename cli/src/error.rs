@@ -171,6 +171,12 @@ fn connect_failure(host: &str, reason: &std::io::Error) -> String {
              example with sudo), or as a member of the group that owns the socket"
         );
     }
+    if cfg!(not(target_os = "linux")) && host == crate::endpoint::DEFAULT_HOST {
+        return format!(
+            "Cannot connect to the mesh daemon at {host}, because meshd runs only on Linux. Pass --host \
+             ssh://USER@MANAGER, or select a cluster with `meshctl context use`."
+        );
+    }
     format!(
         "Cannot connect to the mesh daemon at {host}. Is meshd running? The error was: {reason}. To use another \
          socket, pass --host or set MESH_HOST. In a lab, select a node with --node."

@@ -28,6 +28,11 @@ pub fn host(_: &str, _: &str) -> Result<String, CliError> {
 }
 
 fn not_built() -> CliError {
+    if cfg!(not(target_os = "linux")) {
+        return CliError::Failed(
+            "`meshctl lab` and --node need Linux; use a Linux virtual machine".to_owned(),
+        );
+    }
     CliError::Failed(
         "this build of meshctl does not include `meshctl lab` or --node; to get them, run `make build`, \
          which also installs the required eBPF toolchain"

@@ -274,7 +274,10 @@ mod tests {
 
     #[test]
     fn cp_replaces_no_device_or_link() {
-        for path in ["/dev/null", "/proc/self/exe"] {
+        let dir = tempfile::tempdir().unwrap();
+        let link = dir.path().join("link");
+        std::os::unix::fs::symlink("/etc/passwd", &link).unwrap();
+        for path in ["/dev/null", link.to_str().unwrap()] {
             assert!(local_target_kind(path).is_err(), "{path}");
         }
     }

@@ -100,8 +100,8 @@ async fn run_container(args: &RunArgs, client: &Client, output: &mut Output) -> 
     }
     // Register the signal handlers now. Signals that arrive before the container starts are forwarded afterwards.
     let mut signals = Vec::new();
-    for number in FORWARDED_SIGNALS.map(|forwarded| forwarded as i32) {
-        signals.push((number, signal(SignalKind::from_raw(number))?));
+    for forwarded in FORWARDED_SIGNALS {
+        signals.push((forwarded.as_str(), signal(SignalKind::from_raw(forwarded as i32))?));
     }
     let stdin = process.interactive;
     let streams = format!("/containers/{id}/attach?stream=1&stdout=1&stderr=1&stdin={stdin}");
@@ -120,7 +120,7 @@ async fn run_container(args: &RunArgs, client: &Client, output: &mut Output) -> 
     };
     let ended = tokio::select! {
         ended = ended => ended?,
-        _ = join_all(signals.into_iter().map(|(number, received)| forward(number, received, &id, client))) => None,
+        _ = join_all(signals.into_iter().map(|(name, received)| forward(name, received, &id, client))) => None,
     };
     let lost = || {
         let advice = "the container may still be running: see `meshctl ps -a` and `meshctl logs`";
@@ -129,11 +129,12 @@ async fn run_container(args: &RunArgs, client: &Client, output: &mut Output) -> 
     Ok(u8::try_from(ended.ok_or_else(lost)?.status_code).unwrap_or(u8::MAX))
 }
 
-/// Sends signal `number` to the container each time meshctl receives that signal.
-async fn forward(number: i32, mut received: unix::Signal, id: &str, client: &Client) {
+/// Sends the signal `name` to the container each time meshctl receives that signal. The request contains the name,
+/// because macOS and Linux number `SIGUSR1` and `SIGUSR2` differently.
+async fn forward(name: &str, mut received: unix::Signal, id: &str, client: &Client) {
     while received.recv().await.is_some() {
         // Ignore errors, because the container may already have exited.
-        let _ = client.change_container(id, &format!("kill?signal={number}")).await;
+        let _ = client.change_container(id, &format!("kill?signal={name}")).await;
     }
 }
 

@@ -10,7 +10,7 @@
 //! - The depth of a tree costs neither stack nor file descriptors, and paths may exceed the kernel's `PATH_MAX`.
 //!
 //! The [`tree`] module measures and removes untrusted directory trees that tasks have written. The [`volume`] module
-//! makes exact copies of such trees.
+//! makes exact copies of such trees. Both modules exist only on Linux.
 //!
 //! # Examples
 //!
@@ -34,18 +34,24 @@
 
 mod pack;
 mod pax;
+#[cfg_attr(not(target_os = "linux"), path = "portable_root.rs")]
 mod root;
+#[cfg(target_os = "linux")]
 pub mod tree;
 mod unpack;
+#[cfg(target_os = "linux")]
 pub mod volume;
 mod walk;
 
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 pub use self::pack::pack;
 pub use self::pax::pax_records;
-pub use self::root::{FileInfo, Root, open_confined};
+pub use self::root::Root;
+#[cfg(target_os = "linux")]
+pub use self::root::{FileInfo, open_confined};
 pub use self::unpack::{Ownership, Unpack};
 
 /// Maximum length of a path in a copy, in bytes. Every entry of an archive repeats its whole path, so the size of a
@@ -62,6 +68,11 @@ fn check_length(path: &Path) -> io::Result<()> {
     }
     let reason = format!("the path is longer than {PATH_LENGTH_MAX} bytes; move or remove the directory");
     Err(io::Error::new(io::ErrorKind::InvalidInput, reason))
+}
+
+/// Returns whether `path` can only refer to a directory, because its last component is empty, `.` or `..`.
+fn is_directory_path(path: &Path) -> bool {
+    matches!(path.as_os_str().as_bytes().rsplit(|byte| *byte == b'/').next(), None | Some(b"" | b"." | b".."))
 }
 
 /// Prefixes an error's message with `path`, keeping its kind. Truncates a long path.

@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, Stat, fstat, openat, readlinkat, statat};
 use tar::{Builder, EntryType, Header};
 
-use crate::root::{is_directory_path, is_on_pseudo_filesystem};
+use crate::root::is_on_pseudo_filesystem;
 use crate::walk::{Descent, is_gone, names, walk};
-use crate::{Root, check_length, with_path};
+use crate::{Root, check_length, is_directory_path, with_path};
 
 /// Size of the output buffer in bytes.
 const BUFFER_SIZE: usize = 64 << 10;
@@ -131,11 +131,12 @@ fn unless_gone<T>(result: io::Result<T>, name: &Path) -> io::Result<Option<T>> {
     }
 }
 
+#[cfg_attr(target_os = "linux", expect(clippy::useless_conversion, reason = "`mode_t` has 16 bits on macOS"))]
 fn header(found: &Stat, kind: EntryType) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
     header.set_size(0);
-    header.set_mode(found.st_mode & 0o7777);
+    header.set_mode(u32::from(found.st_mode) & 0o7777);
     header.set_uid(found.st_uid.into());
     header.set_gid(found.st_gid.into());
     header.set_mtime(u64::try_from(found.st_mtime).unwrap_or(0));

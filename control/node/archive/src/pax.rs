@@ -21,6 +21,7 @@ pub fn pax_records(headers: &[u8]) -> io::Result<Vec<(&[u8], &[u8])>> {
 
 /// Returns the path or link target that does not fit in an entry's own header: the GNU extension `kind`, or else the PAX
 /// record `key`. The tar crate would also find such a record inside the value of an extended attribute.
+#[cfg(target_os = "linux")]
 pub fn long_name<'a>(headers: &'a [u8], kind: EntryType, key: &str) -> io::Result<Option<&'a [u8]>> {
     let gnu = extension(headers, kind).map(|name| name.strip_suffix(b"\0").unwrap_or(name));
     Ok(gnu.or(pax_records(headers)?.into_iter().find(|it| it.0 == key.as_bytes()).map(|it| it.1)))

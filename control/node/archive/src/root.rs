@@ -11,6 +11,11 @@ use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, fstat, fstatfs, open
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
+use crate::is_directory_path;
+
+/// The flags that open a directory only for resolving paths.
+pub const LOOKUP: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+
 /// Maximum number of attempts to open a path. openat2(2) fails with `EAGAIN` if a rename races with the lookup.
 const ATTEMPTS: usize = 64;
 
@@ -57,8 +62,7 @@ impl FileInfo {
 impl Root {
     /// Opens `directory` as the root. Fails if it does not exist or is not a directory.
     pub fn open(directory: &Path) -> io::Result<Self> {
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        Ok(Self(openat(CWD, directory, flags, Mode::empty())?, ResolveFlags::IN_ROOT))
+        Ok(Self(openat(CWD, directory, LOOKUP, Mode::empty())?, ResolveFlags::IN_ROOT))
     }
 
     /// Returns a root in which a path that leads through a symlink fails with `ELOOP`.
@@ -137,6 +141,12 @@ pub fn open_confined(
     }
 }
 
+/// Opens the directory `path` below `top` for resolving paths. Fails if `path` leads through a symlink or out of `top`.
+pub fn open_beneath(top: &OwnedFd, path: &Path) -> io::Result<OwnedFd> {
+    let scope = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+    Ok(open_confined(top, &Path::new(".").join(path), LOOKUP, scope)?)
+}
+
 fn open_short(
     dir: BorrowedFd<'_>,
     path: &[u8],
@@ -162,9 +172,4 @@ fn reject_pseudo_filesystem(file: &OwnedFd) -> io::Result<()> {
         return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
     }
     Ok(())
-}
-
-/// Returns whether `path` can only refer to a directory, because its last component is empty, `.` or `..`.
-pub fn is_directory_path(path: &Path) -> bool {
-    matches!(path.as_os_str().as_bytes().rsplit(|byte| *byte == b'/').next(), None | Some(b"" | b"." | b".."))
 }

@@ -8,8 +8,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, chownat, fchmod, fchown, futimens,
-    linkat, mkdirat, openat, statat, symlinkat, unlinkat,
+    AtFlags, FileType, Gid, Mode, OFlags, RawMode, Timespec, Timestamps, Uid, chownat, fchmod, fchown,
+    futimens, linkat, mkdirat, openat, statat, symlinkat, unlinkat,
 };
 use rustix::io::Errno;
 use tar::{Archive, Entry, EntryType, Header};
@@ -219,6 +219,7 @@ struct Attributes {
 }
 
 impl Attributes {
+    #[allow(clippy::cast_possible_truncation, reason = "the permission bits fit in macOS's 16-bit `mode_t`")]
     fn read(header: &Header, ownership: Ownership) -> io::Result<Self> {
         let id = |id: u64| {
             let id = u32::try_from(id).ok().filter(|id| *id != u32::MAX);
@@ -233,7 +234,7 @@ impl Attributes {
         let modified = i64::try_from(header.mtime()?).unwrap_or(0);
         Ok(Self {
             owner: owner.map(|(uid, gid)| (Uid::from_raw(uid), Gid::from_raw(gid))),
-            mode: Mode::from_raw_mode(header.mode()? & allowed),
+            mode: Mode::from_raw_mode((header.mode()? & allowed) as RawMode),
             modified: Timespec { tv_sec: modified, tv_nsec: 0 },
         })
     }

@@ -6,13 +6,14 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, fstat, openat};
+use rustix::fs::{Dev, Dir, Mode, fstat, openat};
 use rustix::io::Errno;
 
-use crate::{open_confined, with_path};
+use crate::root::{LOOKUP, open_beneath};
+use crate::with_path;
 
 /// The device and inode number of a file.
-pub type Identity = (u64, u64);
+pub type Identity = (Dev, u64);
 
 /// An open directory, and the names of the entries that [`walk`] must visit in it.
 pub type Descent = (OwnedFd, Vec<OsString>);
@@ -72,18 +73,18 @@ pub fn walk(
 /// Opens the directory `path` below `top` again, which has been the parent of `child`. A task can move `child`, so `..`
 /// is accepted only if it is the `expected` directory.
 fn ascend(top: &OwnedFd, child: Option<OwnedFd>, path: &Path, expected: Identity) -> io::Result<OwnedFd> {
-    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let parent = child.and_then(|child| openat(child, "..", flags, Mode::empty()).ok());
+    let parent = child.and_then(|child| openat(child, "..", LOOKUP, Mode::empty()).ok());
     if let Some(parent) = parent.filter(|parent| identity(parent).is_ok_and(|found| found == expected)) {
         return Ok(parent);
     }
-    let scope = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-    Ok(open_confined(top, &Path::new(".").join(path), flags, scope)?)
+    open_beneath(top, path)
 }
 
 #[cfg(test)]
 mod tests {
     use std::fs;
+
+    use rustix::fs::OFlags;
 
     use super::*;
 
