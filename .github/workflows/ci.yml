@@ -2,7 +2,10 @@ name: CI
 
 on:
   push:
+    branches: ["**"]
   pull_request:
+  # release.yml calls this workflow for tags.
+  workflow_call:
 
 permissions:
   contents: read
@@ -48,3 +51,21 @@ jobs:
 
       - name: Run the lints and the tests
         run: .ci/run
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+
+      - name: Install Rust
+        run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy
+
+      - name: Lint meshctl without the lab
+        run: cargo clippy --locked -p meshctl --no-default-features -- -D warnings
+
+      # `meshctl cp` confines an untrusted archive with different code than on Linux.
+      - name: Test meshctl cp
+        run: cargo test --locked -p meshctl --no-default-features commands::container::cp

@@ -1,6 +1,6 @@
 name: Release
 
-# A tag such as v0.2.0 creates a draft release. A manual run only builds the packages.
+# A tag such as v0.2.0 creates a draft release. A manual run on a branch only tests and builds the packages.
 on:
   push:
     tags: ["v*"]
@@ -14,6 +14,9 @@ env:
   RUSTUP_TOOLCHAIN: 1.95.0
 
 jobs:
+  test:
+    uses: ./.github/workflows/ci.yml
+
   build:
     strategy:
       fail-fast: false
@@ -55,28 +58,89 @@ jobs:
 
       - uses: actions/upload-artifact@v4
         with:
-          name: ${{ matrix.runner }}
+          name: dist-${{ matrix.runner }}
+          path: target/dist
+          if-no-files-found: error
+
+  build-macos:
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+
+      - name: Build meshctl without the lab
+        env:
+          CARGO_PROFILE_RELEASE_STRIP: symbols
+        run: |
+          targets=(--target aarch64-apple-darwin --target x86_64-apple-darwin)
+          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal "${targets[@]}"
+          cargo build --release --locked -p meshctl --no-default-features "${targets[@]}"
+          target/aarch64-apple-darwin/release/meshctl --help
+
+      - uses: actions/upload-artifact@v4
+        with:
+          name: macos-binaries
+          path: target/*-apple-darwin/release/meshctl
+          if-no-files-found: error
+
+  # The script that collects the licence notices needs GNU tools and Debian's licence texts.
+  package-macos:
+    needs: build-macos
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+
+      - uses: actions/download-artifact@v4
+        with:
+          name: macos-binaries
+          path: target
+
+      - name: Build the tarballs
+        run: |
+          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+          control/daemon/packaging/dist-macos target target/dist
+
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist-macos
           path: target/dist
           if-no-files-found: error
 
   publish:
     if: github.ref_type == 'tag'
-    needs: build
+    needs: [test, build, package-macos]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
+      # The attestation is signed with the job's OIDC token.
+      id-token: write
+      attestations: write
     steps:
       - uses: actions/download-artifact@v4
         with:
+          pattern: dist-*
           path: artifacts
+
+      - name: Collect the files
+        run: |
+          mkdir release
+          for dir in artifacts/*; do cp "$dir"/* release; done
+          cat artifacts/*/SHA256SUMS >release/SHA256SUMS
+          cd release && sha256sum --check SHA256SUMS
+
+      - uses: actions/attest-build-provenance@v3
+        with:
+          subject-path: release/*
 
       - name: Create a draft release
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
         run: |
-          mkdir release
-          for dir in artifacts/*; do cp "$dir"/* release; done
-          cat artifacts/*/SHA256SUMS >release/SHA256SUMS
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "mesh ${GITHUB_REF_NAME#v}" \
-            --notes 'See CHANGELOG.md. The arm64 packages are untested.' release/*
+            --notes 'See CHANGELOG.md. The arm64 packages and the macOS clients are untested.' release/*
