@@ -167,9 +167,6 @@ fn https_route_survives_update_and_restart_on_every_node() {
     let lab = Lab::up("gateway", 3);
     // The delay ensures that each task has requests in flight when it is replaced.
     let authority = create_web(&lab, "--replicas 2 -e WHOAMI_DELAY=400ms");
-    for (machine, address) in [("n2", "2001:db8::12/64"), ("client", "2001:db8::200/64")] {
-        lab.lab(&["exec", machine, "--", "ip", "address", "add", address, "dev", "eth0", "nodad"]).ok();
-    }
     let ipv6: SocketAddr = "[2001:db8::12]:443".parse().unwrap();
     lab.client(|| authority.client(ipv6, HOST).send("GET /", "")).unwrap();
     let gateways = || [1, 2, 3].map(|node| pid(&lab, node, "gateway").unwrap());
