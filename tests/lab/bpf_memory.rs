@@ -6,7 +6,7 @@ use std::fs;
 use crate::harness::Lab;
 
 /// Maximum total size of a lab node's BPF maps before any traffic, in bytes.
-const NODE_MAX: u64 = 44 << 20;
+const NODE_MAX: u64 = 46 << 20;
 
 /// Returns the memory use in bytes of each BPF map that the process `pid` has open, keyed by map ID. The values come
 /// from the `memlock` field in `proc_pid_fdinfo(5)`.

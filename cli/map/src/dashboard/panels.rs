@@ -6,7 +6,7 @@ use mesh_api::engine::node::Node;
 use mesh_api::engine::service::{NAMESPACE_LABEL, Service, TaskSpec};
 use mesh_api::engine::task::Task;
 use mesh_api::human::{printable, short_task_name};
-use mesh_api::label::{Route, Scheme};
+use mesh_api::label::Scheme;
 use mesh_api::map::{ClusterUsage, EdgeRequests, MapEdge, ServiceMap};
 use mesh_api::mesh::{PathRoute, PeerPath, Rollout, Vip};
 use mesh_api::percent_encode;
@@ -289,11 +289,10 @@ async fn explain_arguments(daemon: &Daemon, edge: &MapEdge) -> Result<Option<(St
         }
         ("route", "service") if !edge.caller.name.starts_with('*') => {
             let (name, spec) = (&edge.caller.name, find_service(daemon, host).await?.spec);
-            let is_plain = |it: &Route| {
-                it.scheme == Scheme::Http
-                    && it.to_string().trim_end_matches('/') == name.trim_end_matches('/')
-            };
-            let scheme = if spec.routing().routes.iter().any(is_plain) { "http" } else { "https" };
+            let routing = spec.routing();
+            let mut plain = routing.routes.iter().filter(|it| it.scheme == Scheme::Http);
+            let is_plain = plain.any(|it| it.to_string().trim_end_matches('/') == name.trim_end_matches('/'));
+            let scheme = if is_plain { "http" } else { "https" };
             return Ok(Some((EXAMPLE_CLIENT.to_owned(), format!("{scheme}://{name}"))));
         }
         ("outside", "service") => {
