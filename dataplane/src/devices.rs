@@ -126,9 +126,9 @@ impl Devices {
         let there = VethEnd { name: peer, mac: None, netns: None };
         let veth = Veth { here, there, mtu: HOST_MTU };
         if has_ipv6 {
-            ipv6::add_forwarding_veth(&self.netlink, &veth).await?
+            ipv6::add_forwarding_veth(&self.netlink, &veth).await?;
         } else {
-            self.netlink.add_veth(&veth).await?
+            self.netlink.add_veth(&veth).await?;
         }
         for name in [host, peer] {
             ipv6::disable(self.netlink.netns(), name)?;

@@ -38,7 +38,7 @@ async fn flow_record_contains_byte_totals_handshake_time_and_drop_reason() {
             udp_echo(&socket, &"x".repeat(length)).unwrap();
         }
         let flows =
-            dataplane.flows_where(1, |flow| socket.local_addr().unwrap() == flow.path.client.into()).unwrap();
+            dataplane.flows_where(1, |flow| socket.local_addr().unwrap() == flow.path.client).unwrap();
         assert_eq!(flows[0].figures.unwrap().sent, 4_400);
     }
     world.vips[0].backends.clear();

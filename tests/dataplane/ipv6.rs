@@ -216,7 +216,7 @@ async fn small_mtu_and_turning_ipv6_off_leave_ipv4_working() {
     }
 }
 
-/// Advertises the client as a router, with the prefix 2001:db8:a::/64 (RFC 4861 section 4.2).
+/// Advertises the client as a router, with the prefix `2001:db8:a::/64` (RFC 4861 section 4.2).
 fn advertise(client: &Netns) {
     shell(client, "echo 1 >/proc/sys/net/ipv6/conf/all/forwarding").unwrap();
     shell(client, "ip address add fe80::1/64 dev eth0 nodad; ip address add 2001:db8:a::1/64 dev eth0 nodad")

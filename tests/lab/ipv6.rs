@@ -9,6 +9,7 @@ use mesh_tests::{KillOnDrop, find_program};
 use tempfile::TempDir;
 
 use crate::harness::Lab;
+use crate::observe::Background;
 
 const CLIENT: &str = "2001:db8::200";
 
@@ -86,7 +87,7 @@ fn tools_show_ipv6_addresses_and_server_on_ipv4_is_translated() {
     let lab = Lab::up("ipv6cli", 2);
     let create = "service create -q --constraint node.hostname==n2";
     lab.must(&format!(
-        "{create} --name web -p 8080:80 --label com.docker.stack.namespace=shop mesh/whoami:1"
+        "{create} --name web -p 8080:80 -p 8080:80/udp --label com.docker.stack.namespace=shop mesh/whoami:1"
     ));
     lab.must(&format!("{create} --name old -p 8081:80 mesh/whoami:1 --ipv4-only"));
     lab.must(&format!("{create} --name local -p 8082:80 --label mesh.loopback-ports=8082 mesh/whoami:1"));
@@ -105,6 +106,10 @@ fn tools_show_ipv6_addresses_and_server_on_ipv4_is_translated() {
         &format!("flow ls --since 1m --filter address={CLIENT}"),
         &[CLIENT, "[2001:db8::11]:8080"],
     );
+    let capture = Background::start(&lab, &["capture", "web.1", "--text", "--port", "80"]);
+    lab.wait("the capture to start", || capture.output_containing("Capturing"));
+    lab.client(|| std::net::UdpSocket::bind("[::]:0")?.send_to(&[0; 2000], "[2001:db8::11]:8080")).unwrap();
+    lab.wait("the first fragment", || capture.output_containing(&format!("in  udp [{CLIENT}]")));
     wait_for_output(&lab, "vip ls", &["2001:db8::11"]);
     lab.must(&format!("explain {CLIENT} [2001:db8::11]:8080"));
     wait_for_output(&lab, &format!("explain {CLIENT} old:8081"), &["listens only on IPv4"]);

@@ -200,6 +200,15 @@ fn colliding_address_neither_joins_nor_disturbs_a_flow() {
 }
 
 #[test]
+fn address_with_handle_of_node_does_not_get_its_rules() {
+    let mut world = dual_stack();
+    let twin = "2001:db8:909:909::24c:3fcf";
+    assert_eq!(settings().short_form(twin.parse().unwrap()), std::net::Ipv4Addr::from(short(NODE)));
+    restrict(&mut world, Label::Egress, &address(NODE).to_string());
+    assert!(!leaves(&mut world, &to(udp(BOB_PORT, FAR), twin)));
+}
+
+#[test]
 fn error_cannot_carry_data_to_colliding_address() {
     let mut world = dual_stack();
     let [first, second] = colliding_addresses();

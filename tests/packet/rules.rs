@@ -43,7 +43,11 @@ fn in_family(rule: Rule) -> Rule {
 pub fn policy_of(id: u64, service: &str, labels: &[(Label, &str)]) -> Policy {
     let list = |(label, text): &(Label, &str)| RuleList {
         label: *label,
-        rules: Vec::from_iter(mesh_policy::parse(*label, text, "").unwrap().into_iter().map(in_family))
+        rules: mesh_policy::parse(*label, text, "")
+            .unwrap()
+            .into_iter()
+            .map(in_family)
+            .collect::<Vec<_>>()
             .into(),
         audit: false,
     };

@@ -254,8 +254,8 @@ mod tests {
         follow_connection("[::1]:0", "[2001:db8::1]:1");
     }
 
-    fn follow_connection(server: &str, foreign: &str) {
-        let listener = TcpListener::bind(server).unwrap();
+    fn follow_connection(address: &str, foreign: &str) {
+        let listener = TcpListener::bind(address).unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (served, _) = listener.accept().unwrap();
         let local = client.local_addr().unwrap();

@@ -56,7 +56,7 @@ pub fn ipv4_only(facts: &Facts) -> Vec<Finding> {
     }
     let finding = |(name, ports): (&String, BTreeSet<&u16>)| {
         let service = facts.store.service_by_name(name)?;
-        let ports = Vec::from_iter(ports.iter().take(PORTS_MAX).map(ToString::to_string)).join(", ");
+        let ports = ports.iter().take(PORTS_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");
         let cause = format!("listens only on IPv4 at port {ports}, so IPv6 clients are refused");
         let next = format!("make the program listen on [::], or add the service label {TRANSLATE_IPV6}=on");
         Some(Finding::from(Problem::new(Kind::Ipv6, Advice, cause, next).of(subject(service))))
