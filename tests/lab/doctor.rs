@@ -64,7 +64,7 @@ fn doctor_reports_stuck_switch_and_relayed_paths() {
     std::thread::scope(|scope| {
         scope.spawn(|| lab.must("swarm update --encryption on"));
         wait(1, "n2 direct partly", "has not finished (stage preparing); n1 gets no reply from n3");
-        block("ip saddr 192.0.2.12");
+        block("ip saddr 192.0.2.12 drop; ip6 saddr 2001:db8::12");
     });
     wait(0, "n2 relayed via n1 yes", "allow or forward 7946/udp");
     block("meta l4proto udp");

@@ -84,7 +84,7 @@ fn sshd_and_dns_server_see_ipv6_client_at_every_node() {
 
 #[test]
 fn tools_show_ipv6_addresses_and_server_on_ipv4_is_translated() {
-    let lab = Lab::up("ipv6cli", 2);
+    let lab = Lab::with_managers("ipv6cli", 2, 2);
     let create = "service create -q --constraint node.hostname==n2";
     lab.must(&format!(
         "{create} --name web -p 8080:80 -p 8080:80/udp --label com.docker.stack.namespace=shop mesh/whoami:1"

@@ -32,7 +32,7 @@ fn routed() -> AssignmentSet {
 #[test]
 fn ipv6_address_of_node_without_gateway_is_not_a_trusted_proxy() {
     let (mut set, address) = (routed(), "2001:db8::12".parse().unwrap());
-    set.peers.get_mut(&NodeId::from_bits(THERE)).unwrap().addresses = vec![address];
+    Arc::make_mut(&mut set.peers).get_mut(&NodeId::from_bits(THERE)).unwrap().addresses = vec![address];
     assert!(node_addresses(&set).contains(&address));
 }
 
