@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use mesh_api::engine::service::{PortConfig, ServiceSpec};
-use mesh_api::human::human_duration;
+use mesh_api::human::{host_port, human_duration};
 use mesh_api::label::{Labels, Parsed, Rules, ServiceValues};
 use mesh_api::map::MapEdge;
 use mesh_policy::{Label, Peer, Rule, domain_key, public_subnets, service_key};
 
 use crate::learn::has_passed;
-use crate::summary::{host_port, port_name};
+use crate::summary::port_name;
 
 /// A change of one policy label that can deny traffic which is allowed now.
 #[derive(Debug)]

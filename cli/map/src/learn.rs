@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_api::human::{human_duration, printable};
+use mesh_api::human::{host_port, human_duration, printable};
 use mesh_api::map::{MapEdge, MapParty, ServiceMap};
 use mesh_policy::{Label, Peer};
 
-use crate::summary::{Summary, edge_name, host_port, short_name};
+use crate::summary::{Summary, edge_name, short_name};
 
 /// The network policy that [`labels`] has derived from observed traffic.
 #[derive(Debug, PartialEq, Eq)]

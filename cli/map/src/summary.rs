@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use mesh_api::human::host_port;
 use mesh_api::map::{EdgeRequests, EdgeTraffic, MapEdge, MapParty};
 use mesh_traffic::GrpcStatus;
 
@@ -118,11 +119,6 @@ pub(crate) fn port_name(edge: &MapEdge) -> String {
         (port, "udp") => format!("{port}/udp"),
         (port, _) => port.to_string(),
     }
-}
-
-/// Joins a host and a port. An IPv6 address gets brackets.
-pub(crate) fn host_port(host: &str, port: impl std::fmt::Display) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// Formats the edge's target with its port, if it has one, such as `db:5432`.

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use mesh_api::engine::task::Task;
-use mesh_api::human::{printable, short_task_name};
+use mesh_api::human::{host_port, printable, short_task_name};
 use mesh_api::map::{MapEdge, ServiceMap, TaskTraffic};
 use mesh_api::mesh::Flow;
 use ratatui::Frame;
@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::Daemon;
 use crate::summary::{
-    self, Health, NOT_MEASURED, Summary, host_port, number, port_name, rate, request_cells, target_name,
+    self, Health, NOT_MEASURED, Summary, number, port_name, rate, request_cells, target_name,
 };
 
 /// Time between the end of one refresh and the start of the next.

@@ -5,7 +5,7 @@ use mesh_api::engine::frames::{Decoder, FrameKind};
 use mesh_api::engine::node::Node;
 use mesh_api::engine::service::{NAMESPACE_LABEL, Service, TaskSpec};
 use mesh_api::engine::task::Task;
-use mesh_api::human::{printable, short_task_name};
+use mesh_api::human::{host_port, printable, short_task_name};
 use mesh_api::label::Scheme;
 use mesh_api::map::{ClusterUsage, EdgeRequests, MapEdge, ServiceMap};
 use mesh_api::mesh::{PathRoute, PeerPath, Rollout, Vip};
@@ -19,7 +19,7 @@ use super::widgets::{
     self, Query, age, badge, bytes, edge_query, empty, meter, optional, table, text, tile, update_state,
     value,
 };
-use crate::summary::{self, Health, Summary, duration, host_port, outcomes, percent, request_cells};
+use crate::summary::{self, Health, Summary, duration, outcomes, percent, request_cells};
 use crate::{Daemon, filters};
 
 /// Maximum number of tasks, backends or log lines in a panel. The flow table shows a third as many rows.

@@ -218,8 +218,8 @@ impl Page {
         }
     }
 
-    /// Appends the container's capabilities, sysctls and ulimits. Also appends the "Options" section, which lists labels such as
-    /// privileged mode, devices, `/dev/shm` size and security options.
+    /// Appends the container's capabilities, sysctls and ulimits. Also appends the "Options" section, which lists
+    /// the container's `mesh.*` labels.
     fn privileges(&mut self, container: &ContainerSpec) {
         let capabilities = [("Add", &container.capability_add), ("Drop", &container.capability_drop)];
         let capabilities = capabilities.into_iter().filter(|(_, names)| !names.is_empty());

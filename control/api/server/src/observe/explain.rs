@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use axum::Json as JsonResponse;
 use axum::extract::State;
+use mesh_api::human::host_port;
 use mesh_api::mesh::DnsLookup;
 use mesh_api::policy::{CheckStatus, ConnectionCheck};
 use mesh_core::id::NodeId;
@@ -254,7 +255,7 @@ impl Explainer<'_> {
                 Err(reason) => return finding(CheckStatus::Aborted, "policy", reason, "meshctl node ls"),
             }
         }
-        backends::policy_finding(self.store, task, &Vec::from_iter(verdicts), &port.at(self.host))
+        backends::policy_finding(self.store, task, &Vec::from_iter(verdicts), &host_port(self.host, port))
     }
 
     /// Resolves the target's host name on behalf of `source`. The DNS check fails if the name has no address.

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use futures_util::future::join_all;
+use mesh_api::human::host_port;
 use mesh_api::mesh::{PathRoute, PeerPath};
 use mesh_api::policy::{CheckStatus, ConnectionCheck};
 use mesh_core::id::NetworkId;
@@ -237,7 +238,7 @@ impl<'a> Explainer<'a> {
             Caller::Task(source) if source.spec.container.labels.contains_key(ATTACHMENT) => String::new(),
             Caller::Task(source) => format!("/{}:{}", source.service_name, backend.port),
             Caller::Client { source: TASK_CLIENT, requested: source } | Caller::Client { source, .. } => {
-                backend.port.at(&source.to_string())
+                host_port(&source.to_string(), backend.port)
             }
         };
         policy_finding(self.store, backend.task, &found.verdicts, &rule)

@@ -30,11 +30,6 @@ pub struct Port {
 }
 
 impl Port {
-    /// Returns the network policy rule for this port of `host`.
-    pub fn at(self, host: &str) -> String {
-        if host.contains(':') { format!("[{host}]:{self}") } else { format!("{host}:{self}") }
-    }
-
     fn is(self, number: NonZeroU16, protocol: Protocol) -> bool {
         self == Self { number: number.get(), udp: protocol == Protocol::Udp }
     }
