@@ -190,7 +190,7 @@ fn updates_fail_no_order_and_kills_repeat_none() {
         orders.wait_recovered();
     });
     assert!(
-        orders.assert_stored_once() > 0,
+        orders.assert_stored_once(&orders.confirmed()) > 0,
         "no kill interrupted an order that a retry would have duplicated"
     );
 }

@@ -1,4 +1,4 @@
-//! Runs the example stack for `SOAK_MINUTES` (60) with encryption, the gateway and the request proxy.
+//! Runs the example stack for `SOAK_MINUTES` (60) with encryption, the gateway, the request proxy, backups and IPv6.
 //!
 //! Each round has a planned change, which must fail no order, and a fault, from which the stack must recover. A restart
 //! would hide leaks, so no fault ends a process of mesh on n1, and only n3 loses power.
@@ -14,17 +14,47 @@ use crate::at_rest::contains_bytes;
 use crate::failover::{leader, managers_ready};
 use crate::harness::{Lab, use_native_runtime};
 use crate::helpers::pid;
+use crate::ingress::task_ids;
+use crate::repository::Desk;
 use crate::requests::orders::Orders;
 use crate::requests::{PROXY, kill_task};
+use crate::stack::SERVERS;
 
 const ROUND: Duration = Duration::from_mins(1);
 /// Time until a fault is repaired.
 const OUTAGE: Duration = Duration::from_secs(10);
 /// Time within which the flows of closed connections must expire.
 const EXPIRY: Duration = Duration::from_mins(4);
-/// The services to update and the nodes to drain.
-const CHANGES: [&str; 5] = ["shop_orders", "shop_app", "n2", "shop_web", "n3"];
-const FAULTS: [&str; 12] = [
+/// Time for which the managers are cut off. It exceeds the delay after which the tasks of a silent node are replaced.
+const MANAGER_OUTAGE: Duration = Duration::from_secs(45);
+/// Schedule of the backups that nobody waits for, and that the faults therefore interrupt.
+const BACKUP_SCHEDULE: &str = "*/7 * * * *";
+
+/// An event that no client may notice.
+#[derive(Clone, Copy, Debug)]
+enum Change {
+    Release(&'static str),
+    /// An update of a service with flags that keep its tasks from becoming healthy.
+    BadRelease(&'static str, &'static str),
+    Drain(&'static str),
+    Backup,
+    /// Blocks the cluster port of all managers, while the tasks' traffic passes.
+    IsolateManagers,
+}
+
+/// The lengths of this list and of [`FAULTS`] are coprime, so that each round has another combination.
+const CHANGES: [Change; 9] = [
+    Change::Release("shop_orders"),
+    Change::Backup,
+    Change::BadRelease("shop_app", "--args false"),
+    Change::Drain("n2"),
+    Change::Release("shop_app"),
+    Change::IsolateManagers,
+    Change::Release("shop_web"),
+    Change::BadRelease("shop_web", "--args 'sleep 999' --health-start-period 1s --health-interval 1s"),
+    Change::Drain("n3"),
+];
+const FAULTS: [&str; 13] = [
     "task shop_orders shop_app shop_web",
     "SIGKILL request-proxy",
     "crash n3",
@@ -37,6 +67,7 @@ const FAULTS: [&str; 12] = [
     "loss n3 10",
     "stop LEADER",
     "partition n2 n3",
+    "partition n1 n2 n3",
 ];
 
 /// The amount of each resource, by node and name. See `soak/census.py`.
@@ -96,15 +127,60 @@ impl Soak<'_> {
         self.orders.wait_tasks();
     }
 
-    fn change(&self, target: &str, release: usize) {
-        if target.starts_with("shop") {
-            let update =
-                format!("timeout 180 meshctl service update -q --force --image shop/app:{release} {target}");
-            self.orders.shop.run(&update);
-        } else {
-            self.set_availability(&[target], "drain");
-            self.set_availability(&[target], "active");
+    fn change(&self, change: Change, release: usize) {
+        let update = "timeout 180 meshctl service update -q";
+        match change {
+            Change::Release(service) => {
+                self.orders.shop.run(&format!("{update} --force --image shop/app:{release} {service}"));
+            }
+            Change::BadRelease(service, flags) => {
+                let template =
+                    || self.lab.cluster(&format!("/services/{service}"))["Spec"]["TaskTemplate"].take();
+                let before = template();
+                let ran = self
+                    .lab
+                    .shell("/", &format!("{update} --update-failure-action rollback {flags} {service}"));
+                assert!(ran.code == 1 && ran.stderr.contains("rolled back"), "{ran:?}");
+                assert_eq!(template(), before);
+            }
+            Change::Drain(node) => {
+                self.set_availability(&[node], "drain");
+                self.set_availability(&[node], "active");
+            }
+            Change::Backup => drop(self.orders.shop.run("timeout 600 meshctl backup run")),
+            Change::IsolateManagers => self.isolate_managers(),
         }
+    }
+
+    fn isolate_managers(&self) {
+        let on_all_nodes = |script: &str| {
+            for node in ["n1", "n2", "n3"] {
+                self.lab.lab(&["exec", node, "--", "nft", script]).ok();
+            }
+        };
+        let servers =
+            || -> Vec<_> { SERVERS.map(|(name, _)| task_ids(self.lab, &format!("shop_{name}"))).into() };
+        let before = servers();
+        on_all_nodes(
+            "table inet soak { chain input { type filter hook input priority 0; iifname != lo tcp dport 2377 drop; }; }",
+        );
+        thread::sleep(MANAGER_OUTAGE);
+        let write = self.lab.ctl(&["node", "update", "--label-add", "isolated=yes", "n1"]);
+        on_all_nodes("delete table inet soak");
+        assert_ne!(write.code, 0, "the managers still had a quorum");
+        self.recover();
+        assert_eq!(servers(), before, "healthy tasks were replaced");
+    }
+
+    /// Backs up under load, deletes all orders and restores them. Every order that was confirmed before must return.
+    fn restore(&self) {
+        // A scheduled backup would save the empty table.
+        self.orders.shop.run("meshctl backup setup --schedule '0 0 29 2 *'");
+        let confirmed = self.orders.confirmed();
+        self.orders.during(|| self.change(Change::Backup, 0));
+        self.orders.shop.sql("DELETE FROM orders");
+        self.orders.shop.run("timeout 600 meshctl backup restore --force shop_data");
+        self.orders.assert_stored_once(&confirmed);
     }
 
     fn inject(&self, fault: &str) {
@@ -161,9 +237,9 @@ impl Soak<'_> {
     }
 
     fn round(&mut self, round: usize) {
-        let (target, fault) = (CHANGES[round % CHANGES.len()], FAULTS[round % FAULTS.len()]);
-        self.step(&format!("round {round}: change {target}"), |it| {
-            it.change(target, round % 3 + 1);
+        let (change, fault) = (CHANGES[round % CHANGES.len()], FAULTS[round % FAULTS.len()]);
+        self.step(&format!("round {round}: {change:?}"), |it| {
+            it.change(change, round % 3 + 1);
             it.assert_no_failures();
         });
         self.step(&format!("round {round}: {fault}"), |it| it.inject(fault));
@@ -177,7 +253,7 @@ impl Soak<'_> {
                 let mut held = census(it.lab, &[1]);
                 held.retain(|(_, name), _| name.starts_with("KiB") || name.starts_with("descriptors"));
                 println!("{held:?}");
-                it.orders.assert_stored_once();
+                it.orders.assert_stored_once(&it.orders.confirmed());
             });
         }
     }
@@ -191,6 +267,8 @@ fn changes_and_faults_lose_no_order_and_leak_nothing() {
     let orders = &Orders::deploy(Lab::with("soak", &["--nodes=3", "--managers=3", "--encryption=on"]));
     let (lab, mut before) = (&orders.shop.lab, Census::new());
     let mut soak = Soak { orders, lab, problems: Vec::new() };
+    let desk = Desk::with_directory(lab);
+    desk.on(1, &format!("meshctl backup setup --env-file backup.env --schedule '{BACKUP_SCHEDULE}'")).ok();
     // Both censuses are taken with all tasks on n1.
     let gather = |it: &Soak| orders.during(|| it.set_availability(&["n2", "n3"], "drain"));
     soak.step("drain n2 and n3", gather);
@@ -207,7 +285,7 @@ fn changes_and_faults_lose_no_order_and_leak_nothing() {
     });
     soak.step("drain n2 and n3 again", gather);
     soak.step("orders", |it| {
-        orders.assert_stored_once();
+        orders.assert_stored_once(&orders.confirmed());
         it.assert_no_failures();
     });
     soak.step("leaks", |_| {
@@ -220,6 +298,7 @@ fn changes_and_faults_lose_no_order_and_leak_nothing() {
         println!("grown: {:#?}", grown(&before, &after, |_, old| old));
         assert_eq!(grown(&before, &after, tolerated), [""; 0]);
     });
+    soak.step("restore", Soak::restore);
     let logs = tempfile::Builder::new().prefix("mesh-soak").tempdir().unwrap();
     for node in 1..=3 {
         std::fs::write(logs.path().join(format!("n{node}.log")), lab.log(node)).unwrap();

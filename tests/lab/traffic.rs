@@ -35,7 +35,8 @@ pub fn get(to: SocketAddrV4, path: &str) -> io::Result<String> {
 }
 
 /// Sends an HTTP POST on a new connection and returns the body. Fails unless the status is 200.
-pub fn post(to: SocketAddrV4, path: &str, body: &str) -> io::Result<String> {
+pub fn post(to: impl Into<SocketAddr>, path: &str, body: &str) -> io::Result<String> {
+    let to = to.into();
     let mut stream = connect(to)?;
     // Use a long read timeout, because the response comes from a real application and its database, which can be slow
     // on a busy machine.
@@ -48,8 +49,8 @@ pub fn post(to: SocketAddrV4, path: &str, body: &str) -> io::Result<String> {
     read_body(&mut stream)
 }
 
-fn connect(to: SocketAddrV4) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&SocketAddr::V4(to), STALL_LIMIT)?;
+fn connect(to: impl Into<SocketAddr>) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect_timeout(&to.into(), STALL_LIMIT)?;
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     Ok(stream)

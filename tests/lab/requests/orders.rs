@@ -1,10 +1,13 @@
 //! Places numbered orders in the example stack with `mesh.protocol`, and compares the responses with the database.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 use std::{mem, thread};
+
+use mesh_lab::site::ipv6_address;
 
 use crate::failover::StopOnDrop;
 use crate::gateway::{Authority, HOST, URL, wait_served};
@@ -21,6 +24,25 @@ const SLOW_COMMITS: &str = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpg
 const KEEPALIVES: &str =
     "ALTER ROLE postgres SET tcp_keepalives_idle = 20; ALTER ROLE postgres SET tcp_keepalives_interval = 5";
 
+/// The published port of `web`, which listens on IPv6. Connections to nginx's port are translated to IPv4.
+const WEB_PORT: u16 = 8081;
+const HTTPS_PORT: u16 = 443;
+
+/// Returns the address to which each client sends its orders.
+fn entrances() -> [SocketAddr; 7] {
+    let ipv4 = |node, port| on(node, port).into();
+    let ipv6 = |node, port| (ipv6_address(*on(node, port).ip()), port).into();
+    [
+        ipv4(1, PORT),
+        ipv4(1, HTTPS_PORT),
+        ipv4(2, HTTPS_PORT),
+        ipv4(3, HTTPS_PORT),
+        ipv6(1, HTTPS_PORT),
+        ipv6(2, PORT),
+        ipv6(3, WEB_PORT),
+    ]
+}
+
 /// The example stack on three nodes, and the results of its clients.
 pub struct Orders {
     pub shop: Shop,
@@ -29,7 +51,7 @@ pub struct Orders {
     confirmed: Mutex<BTreeSet<String>>,
     failures: Mutex<Vec<String>>,
     /// Each client's number of successes since its last failure.
-    streaks: [AtomicUsize; 4],
+    streaks: [AtomicUsize; 7],
 }
 
 impl Orders {
@@ -45,41 +67,42 @@ impl Orders {
             streaks: Default::default(),
         };
         orders.shop.sql(&format!("{SLOW_COMMITS}; {KEEPALIVES}"));
+        orders.shop.lab.must("swarm update --ipv6 on");
+        orders.shop.lab.must("service update -q --label-add mesh.translate-ipv6=on shop_proxy");
         orders.shop.lab.must(&format!(
             "service update -q --label-add mesh.https={HOST}:3000 --label-add mesh.route.certificate=certificate \
-             shop_web"
+             --publish-add {WEB_PORT}:3000 shop_web"
         ));
         wait_served(&orders.shop.lab, 1..=3, URL);
         orders
     }
 
-    /// Runs `work` while one client orders through nginx's published port, and one through each node's gateway.
+    /// Runs `work` while clients order through published ports and gateways, over IPv4 and IPv6.
     pub fn during(&self, work: impl FnOnce()) {
         let stop = &AtomicBool::new(false);
         thread::scope(|scope| {
             let _guard = StopOnDrop(stop);
-            for node in 0..=3 {
-                scope.spawn(move || self.shop.lab.client(|| self.order(node, stop)));
+            for (to, streak) in entrances().into_iter().zip(&self.streaks) {
+                scope.spawn(move || self.shop.lab.client(|| self.order(to, streak, stop)));
             }
             work();
         });
     }
 
-    fn order(&self, node: u8, stop: &AtomicBool) {
-        let mut gateway = (node > 0).then(|| self.authority.client(on(node, 443), HOST));
-        let streak = &self.streaks[usize::from(node)];
+    fn order(&self, to: SocketAddr, streak: &AtomicUsize, stop: &AtomicBool) {
+        let mut gateway = (to.port() == HTTPS_PORT).then(|| self.authority.client(to, HOST));
         while !stop.load(Relaxed) {
             let item = format!("load-{}", self.next.fetch_add(1, Relaxed));
             let sent = match &mut gateway {
                 Some(client) => client.send("POST /orders", &item),
-                None => post(on(1, PORT), "/orders", &item),
+                None => post(to, "/orders", &item),
             };
             if let Err(error) = sent {
                 streak.store(0, Relaxed);
                 self.failures
                     .lock()
                     .unwrap()
-                    .push(format!("{} client {node}: {error}", jiff::Timestamp::now()));
+                    .push(format!("{} client of {to}: {error}", jiff::Timestamp::now()));
                 thread::sleep(Duration::from_millis(300));
             } else {
                 streak.fetch_add(1, Relaxed);
@@ -116,9 +139,13 @@ impl Orders {
         });
     }
 
-    /// Asserts that each confirmed order is stored, and none twice. Returns the number of unconfirmed rows.
-    pub fn assert_stored_once(&self) -> usize {
-        let confirmed = self.confirmed.lock().unwrap().clone();
+    /// Returns the orders that have been confirmed so far.
+    pub fn confirmed(&self) -> BTreeSet<String> {
+        self.confirmed.lock().unwrap().clone()
+    }
+
+    /// Asserts that each of the `confirmed` orders is stored, and no order twice. Returns the number of other rows.
+    pub fn assert_stored_once(&self, confirmed: &BTreeSet<String>) -> usize {
         let (rows, mut stored) =
             (self.shop.sql("SELECT item FROM orders WHERE item LIKE 'load-%'"), BTreeSet::new());
         let repeated: Vec<_> = rows.lines().filter(|item| !stored.insert(*item)).collect();
