@@ -330,10 +330,11 @@ impl Dataplane {
             return Ok(Vec::new());
         }
         self.flows_where(limit, |LiveFlow { path, state, .. }| {
+            let (Some(vni), SocketAddr::V4(vip)) = (path.network, path.frontend) else { return false };
             (path.protocol, *state) == (FlowProtocol::Tcp, FlowState::Established)
                 && path.endpoint != PROXY_ENDPOINT
                 && path.caller_task.is_some()
-                && matches!((path.network, path.frontend), (Some(vni), SocketAddr::V4(vip)) if ports.contains_key(&(vni, *vip.ip(), vip.port())))
+                && ports.contains_key(&(vni, *vip.ip(), vip.port()))
         })
     }
 
