@@ -91,9 +91,10 @@ struct Key {
     port: u16,
     /// The ID of the [`owner`].
     owner: Option<u64>,
-    /// The client whose body an HTTP/1 connection has carried. A task that leaves a body unread takes it for the start of
-    /// the next request, which must not be another client's.
-    uploader: Option<IpAddr>,
+    /// The [`Caller::id`] and the address of the client whose body an HTTP/1 connection has carried. A task that leaves a
+    /// body unread takes it for the start of the next request, which must not be another client's. Clients behind NAT
+    /// share an address, and clients behind a trusted proxy share a caller.
+    uploader: Option<(u64, IpAddr)>,
     is_http2: bool,
     tls: Option<ServerName<'static>>,
 }
@@ -244,9 +245,10 @@ impl Task {
         };
         self.in_flight.fetch_add(1, Relaxed);
         let mut lease = Lease { task: Arc::clone(self), is_fresh: false, sender: None, reuse: None };
+        let uploader = key.owner.is_none().then_some((target.caller.id, target.client));
         let mut resent = 0;
         loop {
-            key.uploader = key.owner.is_none().then_some(target.client);
+            key.uploader = uploader;
             let mut pooled = self.take(&key, idle_timeout);
             if pooled.is_none() && key.uploader.take().is_some() {
                 pooled = self.take(&key, idle_timeout);
@@ -274,8 +276,8 @@ impl Task {
             };
             match response {
                 Ok(response) => {
-                    if key.owner.is_none() && !upload.is_empty() {
-                        key.uploader = Some(target.client);
+                    if !upload.is_empty() {
+                        key.uploader = uploader;
                     }
                     // The server's idle timer can start now, although a slow client reads the body much later.
                     lease.reuse =

@@ -169,7 +169,28 @@ async fn unread_body_never_precedes_request_of_another_client() {
     let (mut world, listener, _task) = with_reserve(Options::default()).await;
     world.table.settings.trusted_proxies = vec!["127.0.0.1/32".parse().unwrap()];
     world.apply();
-    let (_, (poisoned, _)) = tokio::join!(world.post("/", "GET /evil?"), answer(&listener, RESPONSE));
-    tokio::join!(world.get("/", "X-Forwarded-For: 192.0.2.7\r\n"), answer(&listener, RESPONSE));
-    assert_eq!(rest(poisoned).await, "GET /evil?");
+    for is_behind_proxy in [false, true] {
+        let mut client =
+            open(world.http, &(keep_alive("POST /", "Content-Length: 10\r\n") + "GET /evil?")).await;
+        let (mut poisoned, _) = answer(&listener, "").await;
+        read_until(&mut poisoned, "GET /evil?").await;
+        write(&mut poisoned, RESPONSE).await;
+        read_until(&mut client, "\r\n\r\n").await;
+        if is_behind_proxy {
+            write(&mut client, &request("GET /", "X-Forwarded-For: 192.0.2.7\r\n")).await;
+        } else {
+            client = open(world.http, &request("GET /", "")).await;
+        }
+        answer(&listener, "HTTP/1.0 204 OK\r\n\r\n").await;
+        assert_eq!((statuses(&rest(client).await), rest(poisoned).await), (vec![204], String::new()));
+    }
+}
+
+#[tokio::test]
+async fn uploads_of_one_client_connection_reuse_connection_to_task() {
+    let (world, _task) = World::with_task(Options::default()).await;
+    let post = keep_alive("POST /", "Content-Length: 3\r\n") + "tea";
+    assert_eq!(statuses(&send(world.http, &(post.repeat(19) + &request("GET /", ""))).await), [200; 20]);
+    let counts = world.counts();
+    assert!(counts.opened < 19, "{counts:?}");
 }
