@@ -17,7 +17,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::failover::StopOnDrop;
-use crate::gateway::{HOST, URL, create_web, curl};
+use crate::gateway::{HOST, URL, create_web, curl, wait_served};
 use crate::harness::{Lab, TIMEOUT, bin, node_name};
 use crate::helpers::{has_exited, pid};
 use crate::host_shutdown::{reboot, wait_until_empty};
@@ -206,9 +206,7 @@ fn stopping_gateway_finishes_its_requests() {
                 .then_some(())
         });
     };
-    let download_during = |command: &str| {
-        reported();
-        let gateway = pid(&lab, 2, "gateway").unwrap();
+    let download = |command: &str| {
         let mut stream = lab.client(|| TcpStream::connect(on(2, 80))).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         write!(stream, "GET /stream?seconds=8 HTTP/1.1\r\nHost: {HOST}\r\nConnection: close\r\n\r\n")
@@ -219,6 +217,11 @@ fn stopping_gateway_finishes_its_requests() {
         lab.must(command);
         stream.read_to_string(&mut response).unwrap();
         assert!(response.ends_with("\r\n0\r\n\r\n"), "{command}: {response}");
+    };
+    let download_during = |command: &str| {
+        reported();
+        let gateway = pid(&lab, 2, "gateway").unwrap();
+        download(command);
         lab.wait("the gateway to exit", || has_exited(&gateway).then_some(()));
         released();
     };
@@ -241,4 +244,16 @@ fn stopping_gateway_finishes_its_requests() {
     // The tasks of a removed service get their stop signal at once.
     lab.must(&format!("service update -q --stop-signal SIGTERM --publish-add {HOST}:80/http web"));
     download_during("service rm web");
+
+    // Another route keeps the gateways running.
+    for (name, host) in [("other", "other.test"), ("web", HOST)] {
+        lab.must(&format!(
+            "service create -q --name {name} --constraint node.role==manager -p {host}:80/http mesh/whoami:1"
+        ));
+    }
+    for command in ["service update -d --label-rm mesh.http web", "service rm web"] {
+        lab.must(&format!("service update -q --label-add mesh.http={HOST}:80 web"));
+        wait_served(&lab, [2], &format!("http://{HOST}/"));
+        download(command);
+    }
 }

@@ -77,7 +77,9 @@ fn routed_tasks_are_isolated_and_encrypted() {
 
     lab.must("service update --label-rm mesh.http shop");
     lab.wait_converged();
-    assert!(in_gateway(&lab, || is_refused(to_shop)));
+    lab.wait("the idle task to refuse the gateway", || {
+        in_gateway(&lab, || is_refused(to_shop)).then_some(())
+    });
     lab.must("service rm bank");
     let exists = || lab.lab(&["exec", "n1", "--", "test", "-e", "/run/mesh/netns/mesh-gateway"]).code == 0;
     lab.wait("the gateway's namespace to be removed", || (!exists()).then_some(()));

@@ -4,6 +4,7 @@
 //! starts the selected operations. The loop waits only for events, so a hung disk or task blocks neither the loop nor
 //! the node's network.
 
+mod former_routes;
 mod host_shutdown;
 mod listening;
 mod local_restart;
@@ -12,7 +13,6 @@ mod rendering;
 mod saving;
 mod takeover;
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -237,6 +237,7 @@ impl Agent {
             Event::Saved => self.saved(),
             Event::RetrySave => self.unsaved = true,
             Event::DeregistrationTimeout { task } => self.deregistration_timed_out(task),
+            Event::RoutesDrained(routing) => self.forget_former_routes(&routing),
             Event::Done { task, outcome } => self.done(task, outcome),
             Event::ApplyFailed { generation, reason } => self.network_error = Some((generation, reason)),
             Event::Applied { generation, failed, complete } => {
@@ -275,13 +276,9 @@ impl Agent {
             }
             changed
         });
+        self.keep_former_routes(&services);
         let set = &self.set;
-        let has_routes = LazyCell::new(|| set.has_routes());
-        for ManagedTask { task, last_policy, last_routing, .. } in self.tasks.values_mut() {
-            let previous =
-                services.get(&task.service).map(|it| it.routing.clone()).filter(|it| !it.is_empty());
-            let is_removed = !set.names.services.contains_key(&task.service);
-            *last_routing = previous.or(last_routing.take()).filter(|_| is_removed || !*has_routes);
+        for ManagedTask { task, last_policy, .. } in self.tasks.values_mut() {
             if set.tasks.contains_key(&task.id) && set.names.services.contains_key(&task.service) {
                 *last_policy = None;
             } else if let Some(policy) = policies.get(&task.service) {

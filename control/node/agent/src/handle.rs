@@ -7,6 +7,7 @@ use mesh_core::assignment::{AssignmentDigest, AssignmentUpdate, ClusterNames, He
 use mesh_core::id::TaskId;
 use mesh_core::object::Health;
 use mesh_dataplane::ProbeResults;
+use mesh_route::Routing;
 use mesh_runtime::task::RuntimeEvent;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -42,6 +43,8 @@ pub enum Event {
     AwaitsImage { task: TaskId },
     /// The timeout for removing a stopping task from the load balancers of all nodes has expired.
     DeregistrationTimeout { task: TaskId },
+    /// The local tasks of a service have finished the requests to these removed routes.
+    RoutesDrained(Arc<Routing>),
     /// A request to start a sandbox: a helper task that provides the network namespace for a standalone container. The
     /// task is not reported to the managers.
     Sandbox {

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use mesh_route::RequestOptions;
-use tokio::time::Instant;
+use mesh_route::{DRAIN_LIMIT, RequestOptions};
+use tokio::time::{Instant, sleep};
 use tower::retry::budget::{Budget as _, TpsBudget};
 
 use super::health::Outcome;
@@ -61,6 +61,16 @@ impl Balancer {
         self.hold.set(upstream.hold_until);
         members.update(&upstream, Instant::now());
         self.options.store(upstream.requests.into());
+    }
+
+    /// Starts no further attempts, and removes the tasks once their requests have had [`DRAIN_LIMIT`] to finish.
+    pub fn retire(self: Arc<Self>) {
+        lock(&self.members).drain();
+        self.hold.set(None);
+        tokio::spawn(async move {
+            sleep(DRAIN_LIMIT).await;
+            self.update(Upstream::default());
+        });
     }
 
     /// Returns the addresses of the tasks that get new requests.

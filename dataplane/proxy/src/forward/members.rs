@@ -83,6 +83,14 @@ impl Members {
         }
     }
 
+    /// Marks all tasks as draining, which closes their idle connections.
+    pub fn drain(&mut self) {
+        for member in &mut self.all {
+            member.role = Role::Draining;
+            member.task.set_role(Some(Role::Draining));
+        }
+    }
+
     pub fn tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
         self.all.iter().map(|it| &it.task)
     }
@@ -176,7 +184,7 @@ impl Members {
 impl Drop for Members {
     fn drop(&mut self) {
         // Pooled connections keep their task alive.
-        self.tasks().for_each(|task| task.set_role(Some(Role::Draining)));
+        self.drain();
     }
 }
 

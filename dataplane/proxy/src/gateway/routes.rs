@@ -205,13 +205,13 @@ impl Routes {
             (Arc::new(source), old.as_ref().map(|old| Arc::clone(&old.latest)).unwrap_or_default());
         // The rules change first, because new tasks release the waiting requests.
         latest.store(Arc::clone(&source));
-        balancer.update(upstream);
         if let Some(old) = old {
             self.remove(&old);
         }
         if source.routing.is_empty() {
-            return;
+            return balancer.retire();
         }
+        balancer.update(upstream);
         let checks = source.routing.routes.iter().filter_map(|route| route.options.forward_auth.as_ref());
         let mut identity_headers: Vec<_> = checks
             .flat_map(|it| it.headers.iter().cloned().chain(IDENTITY_HEADERS.map(String::from)))

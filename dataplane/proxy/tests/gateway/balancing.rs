@@ -134,6 +134,23 @@ async fn draining_task_finishes_its_stream() {
 }
 
 #[tokio::test]
+async fn removed_service_finishes_requests_until_drain_limit() {
+    let (mut world, listener, _task) = with_reserve(Options::default()).await;
+    let finishing = open(world.http, &request("GET /", "")).await;
+    let (mut server, _) = answer(&listener, "").await;
+    let hanging = open(world.http, &request("GET /", "")).await;
+    let _silent = answer(&listener, "").await;
+    world.table.services.remove("web");
+    world.apply();
+    assert_eq!(statuses(&world.get("/", "").await), [404]);
+    skip(10).await;
+    write(&mut server, "HTTP/1.1 204 OK\r\n\r\n").await;
+    assert_eq!(statuses(&rest(finishing).await), [204]);
+    skip(20).await;
+    assert_eq!(statuses(&rest(hanging).await), [502]);
+}
+
+#[tokio::test]
 async fn replaced_gateway_finishes_requests() {
     let (mut world, _task) = World::with_task(Options::default()).await;
     let (mut http1, mut http2) = (open(world.http, &keep_alive("GET /", "")).await, world.http2().await);

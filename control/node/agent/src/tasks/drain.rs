@@ -52,10 +52,15 @@ pub async fn drain(
 ) {
     let deadline = Instant::now() + time;
     tokio::select! {
-        () = until_idle(netns, || read_connections(runtime, task)) => {}
+        () = idle(runtime, task, netns) => {}
         () = tokio::time::sleep_until(deadline) => {}
         _ = cancel_drain => {}
     }
+}
+
+/// Waits until the task has no inbound connections, without a time limit.
+pub async fn idle(runtime: &dyn Runtime, task: &TaskId, netns: &Path) {
+    until_idle(netns, || read_connections(runtime, task)).await;
 }
 
 /// Waits until `count` has found no inbound connections `IDLE_POLLS` times in a row.

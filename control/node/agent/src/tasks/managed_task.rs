@@ -79,8 +79,8 @@ pub(crate) struct ManagedTask {
     /// The network policy that was in effect when the task lost its assignment or its service was removed. It protects
     /// the task until the task has stopped.
     pub last_policy: Option<Policy>,
-    /// The routes of the task's service when the service or the cluster's last route was removed. The gateways can
-    /// finish their requests to them.
+    /// The routes of the task's service when the service or its last route was removed. The gateways can finish their
+    /// requests to them (`agent/former_routes.rs`).
     pub last_routing: Option<Arc<Routing>>,
     /// The first generation (version number) of the node's network configuration that includes the latest change to
     /// this task's endpoints. The value is `u64::MAX` until the agent has computed that generation.
