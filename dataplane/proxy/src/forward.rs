@@ -2,6 +2,7 @@
 
 mod balance;
 mod caller;
+mod early_response;
 pub(crate) mod grpc;
 pub(crate) mod headers;
 mod health;

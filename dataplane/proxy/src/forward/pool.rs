@@ -25,6 +25,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::early_response::ReadToEnd;
 use super::upload::{Upload, UploadBody};
 use super::{
     BUFFER_MAX, Backend, Caller, Error, HEADERS_MAX, Role, STREAM_WINDOW, Target, UNSENT_MAX, grpc, headers,
@@ -384,7 +385,7 @@ impl Task {
                 .allow_obsolete_multiline_headers_in_responses(true)
                 .ignore_invalid_headers_in_responses(true)
                 .max_buf_size(BUFFER_MAX as usize)
-                .handshake(TokioIo::new(stream))
+                .handshake(TokioIo::new(ReadToEnd::new(stream)))
                 .await
                 .map_err(io::Error::other)?;
             executor.execute(connection.with_upgrades());

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use h2::client::SendRequest;
 use hyper::Request;
 use mesh_route::{ForwardAuth, Options};
-use tokio::io::{AsyncReadExt as _, copy, sink};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, sink};
 use tokio::net::TcpListener;
 
 use crate::request_proxy::Node;
@@ -204,5 +204,22 @@ async fn waiting_uploads_do_not_starve_running_upload() {
     }
     for response in responses {
         assert_eq!(soon(response).await.unwrap().status(), 204);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn early_response_to_unread_upload_reaches_client() {
+    let (proxies, task, _world) = both_proxies().await;
+    let body = vec![0; 4 << 20];
+    for proxy in proxies.repeat(25) {
+        let mut client =
+            open(proxy, &request("POST /", &format!("Content-Length: {}\r\n", body.len()))).await;
+        let (mut reader, mut writer) = client.split();
+        let (_, _, head) = tokio::join!(
+            soon(writer.write_all(&body)),
+            reply(&task, "413 Too Large|Content-Length: 0||"),
+            read_until(&mut reader, "\r\n\r\n")
+        );
+        assert_eq!(statuses(&head), [413]);
     }
 }
