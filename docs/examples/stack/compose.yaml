@@ -36,6 +36,8 @@ services:
   app:
     image: shop/app:${RELEASE:-1}
     networks: [front, back]
+    # With the default of 2 seconds, a short stall of `web` or `app` makes gunicorn close connections that `web` still uses.
+    environment: {GUNICORN_CMD_ARGS: --keep-alive=75}
     healthcheck:
       test: curl -fs http://127.0.0.1:8000/health
       interval: 2s
