@@ -221,9 +221,11 @@ fn managers_keep_images_for_failover_and_rollback() {
     let (old, new) = (import(1, 1), import(4, 2));
     lab.must("node update --availability drain n2");
     lab.must("node update --availability drain n3");
-    for tag in [1, 2] {
+    for (tag, id) in [(1, &old), (2, &new)] {
         let file = format!("services: {{web: {{image: 'app:{tag}', deploy: {{replicas: 0}}}}}}");
         meshctl_stdin(&lab.socket(1), &["stack", "deploy", "-c", "-", "shop"], &file).ok();
+        let holders = (1..=4).filter(|node| run(*node, &format!("image inspect {id}")).code == 0);
+        assert!(holders.count() > 1, "the deployment should wait for a spare copy of app:{tag}");
     }
     // The update displaces `app:1` from the previous spec, so only the stack's first revision needs that image.
     lab.must("service update -d --env-add A=1 shop_web");

@@ -17,6 +17,7 @@ const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/stacks");
 const CASES: [(&str, &[&str]); 2] = [("full", &["full.yml"]), ("more", &["full.yml", "more.yml"])];
 
 const STATUS: &str = "GET /mesh/v1/stacks/shop";
+const SOLE_COPIES: &str = "GET /mesh/v1/stacks/shop/sole-copies";
 const PLAN: &str = "POST /mesh/v1/stacks/shop/plan";
 const DEPLOY: &str = "POST /mesh/v1/stacks/shop/deploy";
 
@@ -160,6 +161,7 @@ fn daemon_with_stack(file: &str) -> (FakeDaemon, tempfile::TempDir, String) {
         (STATUS, 200, "{}"),
         (PLAN, 200, "{}"),
         (DEPLOY, 200, r#"{"Revision":2}"#),
+        (SOLE_COPIES, 200, "{}"),
         ("DELETE /services/oldid", 200, ""),
         ("DELETE /services/webid", 200, ""),
         ("DELETE /secrets/keyid", 204, ""),
@@ -258,6 +260,21 @@ async fn deployment_ends_with_one_verdict() {
         daemon.add(STATUS, 200, &format!("{first}\n{last}\n"));
         let output = daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await;
         assert!(output.starts_with(expected), "{output}");
+    }
+}
+
+#[tokio::test]
+async fn deployment_waits_for_spare_copies() {
+    let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
+    daemon.set(STATUS, 200, "{\"State\":\"Complete\",\"Revisions\":[{\"Number\":2}]}\n");
+    daemon.set(SOLE_COPIES, 200, r#"{"app:1":"n1"}"#);
+    daemon.add(SOLE_COPIES, 200, "{}");
+    daemon.add(SOLE_COPIES, 500, r#"{"message":"no leader"}"#);
+    for expected in
+        ["Waiting for a manager to copy image app:1 from node n1\n", "warning: cannot check the spare"]
+    {
+        let output = daemon.meshctl(&["stack", "deploy", "-c", &path, "shop"]).await;
+        assert!(output.starts_with(expected) && output.ends_with("runs revision 2.\n"), "{output}");
     }
 }
 

@@ -1,9 +1,11 @@
 //! Prints what a deployment or rollback has changed, and its result.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use mesh_api::engine::service::Service;
 use mesh_api::mesh::{Rollout, RolloutReason, RolloutState, ServiceEffect, StackPlan, StackStatus};
+use tokio::time::{Instant, sleep};
 
 use super::name::stack_path;
 use super::rm::wait_for_tasks;
@@ -12,8 +14,12 @@ use crate::commands::service::wait::{report_failure, wait_converged};
 use crate::error::CliError;
 use crate::output::Output;
 use crate::output::progress::Screen;
-use crate::output::text::printable;
+use crate::output::text::{image_build, printable};
 use crate::watch::watch_until;
+
+/// Maximum time to wait for the spare copies of a stack's images. A manager with a full disk never makes one.
+const SPARE_COPY_TIMEOUT: Duration = Duration::from_mins(2);
+const SPARE_COPY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Describes the effect on the tasks of an existing service. Returns `None` if the service is new or up to date.
 pub fn describe_effect(effect: ServiceEffect) -> Option<&'static str> {
@@ -57,8 +63,8 @@ pub fn detach(stack: &str, plan: &StackPlan, output: &mut Output) -> Result<(), 
     ))?)
 }
 
-/// Waits for the revision of `plan` and for the tasks of the `pruned` services, and prints the verdict. Fails unless the
-/// revision runs or is held as a canary, and also after Ctrl-C.
+/// Waits for the revision of `plan`, the tasks of the `pruned` services and the spare copies of the images, and prints the
+/// verdict. Fails unless the revision runs or is held as a canary, and also after Ctrl-C.
 pub async fn wait(
     stack: &str,
     plan: &StackPlan,
@@ -80,6 +86,9 @@ pub async fn wait(
                 wait_for_tasks(pruned, client).await?;
             }
             wait_converged(client, output).await?;
+            if let Err(error) = wait_for_spare_copies(stack, quiet, client, output).await {
+                output.note(&format!("warning: cannot check the spare copies of the images: {error}"));
+            }
         }
         Ok::<_, CliError>(status)
     };
@@ -113,6 +122,36 @@ pub async fn wait(
         _ => format!("Stack {stack} runs revision {revision}."),
     })?;
     Ok(status.addresses.iter().try_for_each(|address| output.line(&format!("  {address}")))?)
+}
+
+/// Waits until the loss of one node cannot lose an image of `stack`. Prints a warning after [`SPARE_COPY_TIMEOUT`].
+async fn wait_for_spare_copies(
+    stack: &str,
+    quiet: bool,
+    client: &Client,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    let deadline = Instant::now() + SPARE_COPY_TIMEOUT;
+    let mut announced = BTreeSet::new();
+    loop {
+        let sole: BTreeMap<String, String> =
+            client.http().get(&format!("{}/sole-copies", stack_path(stack))).await?;
+        let is_late = Instant::now() >= deadline;
+        for (image, node) in &sole {
+            let (image, node) = (image_build(image), printable(node));
+            if is_late {
+                output.note(&format!(
+                    "warning: image {image} is in no registry and still only on node {node}; see `meshctl doctor`"
+                ));
+            } else if !quiet && announced.insert(image.clone()) {
+                output.note(&format!("Waiting for a manager to copy image {image} from node {node}"));
+            }
+        }
+        if is_late || sole.is_empty() {
+            return Ok(());
+        }
+        sleep(SPARE_COPY_POLL_INTERVAL).await;
+    }
 }
 
 /// Shows what the services wait for. Returns the final status, or `None` if `revision` is no longer the current one.

@@ -235,6 +235,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
         .repeatable_if(|_| false),
     Route::new(GET, "/mesh/v1/stacks/{name}/images", stack_images::list, Leader).deployer(OwnStack),
     Route::new(POST, "/mesh/v1/stacks/{name}/images", stack_images::upload, Leader).streams_body().deployer(OwnStack),
+    Route::new(GET, "/mesh/v1/stacks/{name}/sole-copies", stack_images::sole_copies, Leader).deployer(OwnStack),
     Route::new(GET, "/mesh/v1/stacks/{name}/logs", service_logs::of_stack, Leader).endless(FOLLOW)
         .open_to(Viewer).verbatim().deployer(OwnStack),
     Route::new(POST, "/mesh/v1/containers/{id}/port-forward", port_forward::open, TaskNode(Running)).engine(Never)

@@ -1,7 +1,7 @@
 //! Stores the images that a deployer has built. They get no tag, because a manager's tag wins over the registry and so
 //! could replace the image of another stack. An image belongs to the stack that its own label names.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json as JsonResponse;
 use axum::body::Body;
@@ -11,10 +11,14 @@ use http_body_util::Limited;
 use mesh_api::engine::image::ImageInspect;
 use mesh_core::command::Refusal;
 use mesh_core::label::STACK;
+use mesh_core::spec::Role;
 use mesh_core::store::Store;
+use mesh_manager::image_finder;
 use mesh_runtime::images::registries::Login;
-use mesh_runtime::images::{Digest, Summary};
+use mesh_runtime::images::{Digest, Summary, normalize};
+use mesh_runtime::native::is_built_in;
 
+use crate::cluster::ClusterApi;
 use crate::docker::DockerApi;
 use crate::docker::images::describe;
 use crate::docker::prune::ServiceNeeds;
@@ -91,6 +95,30 @@ pub async fn upload(
         images.prune(false, [loaded.id].into()).await?;
     }
     Err(ApiError::field("the image", format!("it needs the ID {id} and the label {STACK}={stack}")))
+}
+
+/// Handles `GET /mesh/v1/stacks/{name}/sole-copies`.
+///
+/// Returns the images of the stack's services that are in no registry and on only one node, although another node is a
+/// manager that should keep a spare copy. The object maps each image to the name of that node.
+pub async fn sole_copies(
+    State(api): State<ClusterApi>,
+    Path(stack): Path,
+) -> Result<JsonResponse<BTreeMap<String, String>>, ApiError> {
+    let store = api.cluster.manager()?.read().await?;
+    let images = store.stack_services(&stack).map(|it| &it.spec.task.container.image);
+    let references: BTreeSet<_> = images.filter(|it| !is_built_in(it)).flat_map(|it| normalize(it)).collect();
+    let Some(clients) = api.cluster.node_clients().filter(|_| !references.is_empty()) else {
+        return Ok(JsonResponse(BTreeMap::new()));
+    };
+    let located = image_finder::locate(&clients, &store, references.into_iter().collect()).await;
+    let sole = located.images.into_iter().filter(|it| !it.is_from_registry).filter_map(|image| {
+        let [holder] = &image.node_ids[..] else { return None };
+        let holder = holder.parse().ok()?;
+        let has_keeper = image_finder::nodes(&store, Role::Manager).any(|node| node != holder);
+        has_keeper.then(|| (image.reference, store.hostname(holder)))
+    });
+    Ok(JsonResponse(sole.collect()))
 }
 
 /// Removes the untagged images of `stack` that no task or revision needs, if there are more than `limit`.
