@@ -242,6 +242,12 @@ fn managers_keep_images_for_failover_and_rollback() {
     assert!(!run(3, "doctor --local").stdout.contains("spare copy"));
     assert!(!run(2, "image prune --all --force").ok().contains("sha256:"));
 
+    lab.must(&format!("service create -d --name lost --replicas 0 localhost/lost@sha256:{}", "1".repeat(64)));
+    lab.wait("the doctor to report the lost image", || {
+        run(1, "doctor --local").stdout.contains("no node that is up has image localhost/lost@").then_some(())
+    });
+    lab.must("service rm lost");
+
     lab.must("node promote n4");
     wait_for_image(4, &old);
     lab.fault(&["crash", "n1"]);

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use mesh_agent::host::image_gc::FetchedImages;
 use mesh_agent::host::pressure::Disk;
 use mesh_agent::tasks::image_fetcher::ImageFetcher;
@@ -20,7 +21,8 @@ use mesh_raft::Raft;
 use mesh_rpc::proto::images_client::ImagesClient;
 use mesh_rpc::proto::{ImageReferences, LocatedImage};
 use mesh_runtime::error::RuntimeError;
-use mesh_runtime::images::{Images, Summary};
+use mesh_runtime::images::registries::{Login, look_up, may_be_local};
+use mesh_runtime::images::{Images, Summary, normalize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
@@ -38,7 +40,7 @@ const SETTLE_DELAY: Duration = Duration::from_millis(500);
 /// Delay after a first failure. It doubles with each failure for the same image, up to [`RETRY_DELAY_MAX`].
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_mins(30);
-/// Timeout for the leader to locate images.
+/// Timeout for the leader to locate images, and for a registry to look one up.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The reason that is reported for an image that does not fit on the disk.
@@ -58,9 +60,11 @@ enum KeepError {
 /// An image that this manager should keep and cannot copy. `meshctl doctor` shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shortfall {
-    /// Whether a service's current spec has the image, and only one node has a copy.
+    /// Whether a service's current spec has the image, and at most one node has a copy.
     pub is_critical: bool,
     pub message: String,
+    /// The user's next step.
+    pub next: &'static str,
 }
 
 /// The background job that makes and removes this node's spare copies while the node is a manager.
@@ -133,6 +137,53 @@ fn is_relevant(change: &Change) -> bool {
         Change::Revision(_) => true,
         _ => false,
     }
+}
+
+/// Returns the pinned images of current specs that are neither `stored` on this node, `located` on another, nor in their
+/// registry. Records the images that a registry has in `memory`.
+async fn find_lost(
+    stored: &[Summary],
+    located: &[LocatedImage],
+    memory: &mut Memory,
+    store: &Store,
+) -> Vec<Shortfall> {
+    let is_absent = |reference: &String| {
+        reference.contains('@')
+            && !memory.in_registry.contains(reference)
+            && !stored.iter().any(|image| image.is_named(reference))
+            && located.iter().all(|it| it.reference != *reference)
+    };
+    let mut lookups = BTreeMap::new();
+    // `memory.needs` can be older than the store, and only its images have been located.
+    let absent = memory.needs.iter().map(|need| &need.reference).filter(|it| is_absent(it));
+    for reference in absent {
+        let mut specs = store.services().map(|it| &it.spec);
+        if let Some(spec) =
+            specs.find(|it| normalize(&it.task.container.image).is_ok_and(|it| it == *reference))
+        {
+            lookups.insert(
+                reference.clone(),
+                Login::from_json(spec.registry_login.expose()).unwrap_or_default(),
+            );
+        }
+    }
+    let results =
+        join_all(lookups.iter().map(|(it, login)| look_up(it, login.clone(), LOCATE_TIMEOUT))).await;
+    let mut lost = Vec::new();
+    for (reference, result) in lookups.into_keys().zip(results) {
+        match result {
+            Ok(_) => drop(memory.in_registry.insert(reference)),
+            Err(RuntimeError::Registry(error)) if may_be_local(&reference, &error) => lost.push(Shortfall {
+                is_critical: true,
+                message: format!(
+                    "no node that is up has image {reference}, and no registry supplies it: {error}"
+                ),
+                next: "start the node that has the image, load the image again, or deploy a new build",
+            }),
+            Err(_) => {}
+        }
+    }
+    lost
 }
 
 impl ImageKeeper {
@@ -216,14 +267,22 @@ impl ImageKeeper {
             self.perform(step, memory).await;
             return Ok(Duration::ZERO);
         }
-        self.report(&candidates, &located, memory, &raft.store());
+        let store = raft.store();
+        // Only the leader reports a lost image, so that the cluster has one problem for it.
+        let is_leader = raft.status().borrow().is_leader();
+        let lost = if is_leader && !is_incomplete {
+            find_lost(&stored, &located, memory, &store).await
+        } else {
+            Vec::new()
+        };
+        self.report(&candidates, &located, lost, memory, &store);
         let retries = candidates.iter().filter_map(|it| memory.deferral(&it.reference));
         let retries = retries.map(|deferral| deferral.until.saturating_duration_since(Instant::now()));
         Ok(retries.chain(is_incomplete.then_some(RETRY_DELAY)).fold(INTERVAL_MAX, Duration::min))
     }
 
-    /// Looks up the needed images that are not in `stored`. Returns those that did not come from a registry, and
-    /// whether a node that did not respond may have more.
+    /// Looks up the needed images that are not in `stored`. Returns those that another node has, and whether a node
+    /// that did not respond may have more.
     async fn locate(
         &self,
         memory: &mut Memory,
@@ -247,11 +306,11 @@ impl ImageKeeper {
         let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
         let found = response.map_err(KeepError::Leader)?.into_inner();
         let is_incomplete = found.is_incomplete && found.images.len() < wanted;
-        let (pulled, local): (Vec<_>, Vec<_>) = found.images.into_iter().partition(|it| it.is_from_registry);
+        let pulled = found.images.iter().filter(|it| it.is_from_registry);
         // A tag can move to a loaded image at any time, so only a digest is remembered.
-        let pinned = pulled.into_iter().map(|it| it.reference).filter(|it| it.contains('@'));
+        let pinned = pulled.map(|it| it.reference.clone()).filter(|it| it.contains('@'));
         memory.in_registry.extend(pinned.filter(|_| !found.is_incomplete));
-        Ok((local, is_incomplete))
+        Ok((found.images, is_incomplete))
     }
 
     async fn perform(&self, step: Step<'_>, memory: &mut Memory) {
@@ -275,8 +334,15 @@ impl ImageKeeper {
         }
     }
 
-    /// Publishes the images of current specs that are still missing, and logs the new ones.
-    fn report(&self, candidates: &[Candidate], located: &[LocatedImage], memory: &Memory, store: &Store) {
+    /// Publishes the images of current specs that are still missing or `lost`, and logs the new ones.
+    fn report(
+        &self,
+        candidates: &[Candidate],
+        located: &[LocatedImage],
+        lost: Vec<Shortfall>,
+        memory: &Memory,
+        store: &Store,
+    ) {
         let missing =
             candidates.iter().filter(|it| it.is_current && matches!(it.presence, Presence::Missing(_)));
         let describe = |Candidate { reference, .. }: &Candidate| {
@@ -287,9 +353,13 @@ impl ImageKeeper {
             let message = format!(
                 "cannot keep a spare copy of image {reference}, which is in no registry and only on {names}: {reason}"
             );
-            Some(Shortfall { is_critical: holders.len() == 1, message })
+            Some(Shortfall {
+                is_critical: holders.len() == 1,
+                message,
+                next: "meshctl image ls (on the node)",
+            })
         };
-        let shortfalls: Vec<_> = missing.filter_map(describe).collect();
+        let shortfalls: Vec<_> = missing.filter_map(describe).chain(lost).collect();
         let earlier = self.shortfalls.send_replace(shortfalls.clone());
         for shortfall in shortfalls.iter().filter(|it| !earlier.contains(it)) {
             tracing::warn!("{}", shortfall.message);

@@ -69,9 +69,9 @@ impl Daemon {
         let backup_failure = member.backup_failure.borrow().clone();
         let backup_failure = backup_failure.map(|error| format!("scheduled backup failed: {error}"));
         problems.extend(backup_failure.map(|cause| Problem::new(Kind::Backup, Warning, cause, READ_LOG)));
-        for Shortfall { is_critical, message } in member.image_shortfalls.borrow().iter().cloned() {
+        for Shortfall { is_critical, message, next } in member.image_shortfalls.borrow().iter().cloned() {
             let severity = if is_critical { Warning } else { Advice };
-            problems.push(Problem::new(Kind::Image, severity, message, "meshctl image ls (on the node)"));
+            problems.push(Problem::new(Kind::Image, severity, message, next));
         }
         if dns_limited.is_none() {
             let cause = "the DNS server does not respond, so tasks may be unable to resolve external names";

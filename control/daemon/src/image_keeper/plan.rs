@@ -94,7 +94,8 @@ pub fn needs(store: &Store) -> Vec<Need> {
 }
 
 /// Lists the images in the order of their importance: the `needs`, and then the `spares` that nothing needs any more,
-/// most recently needed first. A need is left out if it is neither `stored` on this node nor `located` on another.
+/// most recently needed first. A need is left out if it is not `stored` on this node, unless it is `located` on another
+/// and in no registry.
 pub fn candidates(
     needs: &[Need],
     stored: &[Summary],
@@ -111,7 +112,9 @@ pub fn candidates(
             let is_spare = spares.extract_if(.., |(spare, _)| spare.id == image.id).count() > 0;
             let presence = if is_spare { Presence::Spare } else { Presence::Own };
             add(reference, *age == 0, presence(image.clone()));
-        } else if let Some(image) = located.iter().find(|it| it.reference == *reference) {
+        } else if let Some(image) =
+            located.iter().find(|it| it.reference == *reference && !it.is_from_registry)
+        {
             add(reference, *age == 0, Presence::Missing(image.size));
         }
     }
