@@ -104,13 +104,20 @@ pub fn disconnects(before: &ServiceSpec, after: &ServiceSpec) -> bool {
     }
 }
 
-/// Returns the effect on `edge` if the change from `before` to `after` removes its published port or route, or the last
-/// network that its two services share.
+/// Returns the effect on `edge` if the change from `before` to `after` removes its target, its published port or
+/// route, or the last network that its two services share.
 pub fn disconnection(before: &Specs, after: &Specs, edge: &MapEdge) -> Option<Impact> {
-    let (old, new) = (before.get(&edge.target.name)?, after.get(&edge.target.name)?);
+    let (old, new) = (before.get(&edge.target.name)?, after.get(&edge.target.name));
     let is_cut = if edge.caller.kind == "outside" {
-        removed_ports(old, new)
-            .any(|port| port.target_port == u32::from(edge.port) && port.protocol == edge.protocol)
+        // A renamed service keeps its published ports.
+        let is_taken_over = |port: &PortConfig| {
+            new.is_none()
+                && port.published_port != 0
+                && after.values().any(|heir| removed_ports(old, heir).all(|it| it != port))
+        };
+        removed_ports(old, new.unwrap_or(&ServiceSpec::default())).any(|port| {
+            port.target_port == u32::from(edge.port) && port.protocol == edge.protocol && !is_taken_over(port)
+        })
     } else if edge.caller.kind == "route" {
         let (host, path) =
             edge.caller.name.split_at(edge.caller.name.find('/').unwrap_or(edge.caller.name.len()));
@@ -119,12 +126,14 @@ pub fn disconnection(before: &Specs, after: &Specs, edge: &MapEdge) -> Option<Im
             routing.routes.iter().any(|it| it.host.as_str() == host && it.path.strip(path).is_some())
                 || (host == "*" && routing.fallback.is_some())
         };
-        serves(old) && !serves(new) && !after.values().any(serves)
-    } else {
+        serves(old) && !after.values().any(serves)
+    } else if let Some(new) = new {
         let shares = |specs: &Specs, target| {
             Some(!networks(specs.get(&edge.caller.name)?).is_disjoint(&networks(target)))
         };
         shares(before, old)? && !shares(after, new)?
+    } else {
+        true
     };
     (is_cut && edge.target.is_service() && has_passed(edge)).then(|| Impact::Blocked(describe(edge)))
 }
@@ -206,6 +215,13 @@ mod tests {
         for (private, in_host_mode) in private.values_mut().zip(in_host_mode.values_mut()) {
             private.labels.insert("mesh.loopback-ports".to_owned(), "8080/tcp".to_owned());
             in_host_mode.endpoint_spec.as_mut().unwrap().ports[0].publish_mode = "host".to_owned();
+        }
+        for (after, expected) in
+            [(Specs::new(), [true, true]), ([("new".to_owned(), before["db"].clone())].into(), [true, false])]
+        {
+            let found = ["app", "(outside)"]
+                .map(|caller| disconnection(&before, &after, &edge(caller, "db", 80)).is_some());
+            assert_eq!(found, expected, "db is removed, and these services remain: {:?}", after.keys());
         }
         for (after, expected) in [
             (specs("back", 8080, 81), [false, false]),

@@ -236,6 +236,14 @@ async fn deploy_that_blocks_traffic_needs_confirmation() {
         let output = daemon.meshctl(&["stack", "deploy", "-d", flag, "-c", &path, "shop"]).await;
         assert!(daemon.changes().len() == 1, "{output}");
     }
+    daemon.set(PLAN, 200, "{}");
+    daemon.set(
+        "GET /mesh/v1/map",
+        200,
+        &map.replace("Caller", "@").replace("Target", "Caller").replace('@', "Target"),
+    );
+    let stopped = daemon.meshctl(&["stack", "deploy", "--prune", "-c", &path, "shop"]).await;
+    assert!(stopped.contains("blocks shop_web -> shop_old:80") && daemon.changes().is_empty(), "{stopped}");
 }
 
 #[tokio::test]

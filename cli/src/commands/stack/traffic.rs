@@ -23,7 +23,7 @@ pub async fn find_blocked(
 ) -> Result<Vec<String>, CliError> {
     let mut changed: Vec<_> =
         plan.services.iter().filter_map(|it| Some((it.current.as_ref()?, &it.spec))).collect();
-    let has_removal = changed.iter().any(|(old, new)| disconnects(old, new));
+    let has_removal = !pruned.is_empty() || changed.iter().any(|(old, new)| disconnects(old, new));
     changed
         .retain(|(old, new)| POLICY_LABELS.into_iter().any(|key| old.labels.get(key) != new.labels.get(key)));
     let mut narrowed = Vec::new();
@@ -36,11 +36,12 @@ pub async fn find_blocked(
     if narrowed.is_empty() && !has_removal {
         return Ok(Vec::new());
     }
-    let mut remaining = client.services(&Filters::default()).await?;
-    remaining.retain(|service| pruned.iter().all(|gone| gone.id != service.id));
+    let services = client.services(&Filters::default()).await?;
+    let stays = |name: &String| pruned.iter().all(|gone| gone.spec.name != *name);
     let mut map: ServiceMap = client.http().get("/mesh/v1/map?since=all").await?;
     map.edges.retain(|edge| {
-        !edge.caller.is_service() || remaining.iter().any(|it| it.spec.name == edge.caller.name)
+        let name = &edge.caller.name;
+        !edge.caller.is_service() || (stays(name) && services.iter().any(|it| it.spec.name == *name))
     });
     let period = human_duration(u32::try_from(map.observed_seconds).unwrap_or(u32::MAX).into());
     output.note(&format!("Checking the change against traffic observed for {}", period.to_lowercase()));
@@ -48,8 +49,9 @@ pub async fn find_blocked(
         output.note(&format!("warning: the traffic check is incomplete: {warning}"));
     }
     let mut blocked = Vec::new();
-    let before = if has_removal { specs(remaining, client).await? } else { Specs::new() };
+    let before = if has_removal { specs(services, client).await? } else { Specs::new() };
     let mut after = before.clone();
+    after.retain(|name, _| stays(name));
     after.extend(plan.services.iter().map(|it| (it.spec.name.clone(), it.spec.clone())));
     let impact = |edge| {
         disconnection(&before, &after, edge).or_else(|| narrowed.iter().find_map(|it| it.impact(edge)))
