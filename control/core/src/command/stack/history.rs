@@ -69,7 +69,7 @@ impl Deployment<'_> {
 
     /// Returns whether each service that `revision` has changed has had a healthy task, and has not failed. This
     /// decides about a revision whose rollout has never been complete.
-    fn is_proven(&self, revision: &Revision) -> bool {
+    pub(super) fn is_proven(&self, revision: &Revision) -> bool {
         let status = Observer::new(revision.since).stack_rollout(self.before, revision, self.now);
         status.members.iter().all(|it| {
             let Some(service) = it.service.filter(|it| it.meta.spec_changed > revision.since) else {

@@ -1,6 +1,6 @@
 //! Derives a new revision from an earlier one.
 
-use super::{Deployment, Plan, Problem, of_service};
+use super::{Deployment, Effect, Plan, Problem, of_service};
 use crate::command::content_references::path_of;
 use crate::content::split_version;
 use crate::label::names_route_secret;
@@ -15,7 +15,8 @@ impl Deployment<'_> {
     /// Deploys the revision `to` again, or else the [parent](Revision::parent) of the current revision. The current
     /// restrictions of access and the current secrets stay, and no job or finished service runs again.
     ///
-    /// Fails as [`Self::deploy`] does, and if the revision is not kept or needs a deleted secret or config.
+    /// Fails as [`Self::deploy`] does, and if the revision is not kept or needs a deleted secret or config. Also
+    /// fails if the kept restrictions are all that the rollback would have changed.
     pub fn roll_back(mut self, to: Option<u32>) -> Result<Plan, Problem> {
         let stack = &self.options.stack;
         let refuse =
@@ -29,10 +30,13 @@ impl Deployment<'_> {
             .ok_or_else(|| refuse(&format!("no earlier revision has worked; {choose}")))?;
         let target = self.before.revisions(stack).find(|it| it.number == number);
         let target = target.ok_or_else(|| refuse(&format!("revision {number} is not kept; {choose}")))?;
-        let mut members = Vec::new();
+        let (mut members, mut keeps_access) = (Vec::new(), false);
         for member in &target.members {
             let name = &member.spec.name;
-            let Some(member) = self.restored(member, current).map_err(of_service(name))? else { continue };
+            let Some(member) = self.restored(member, current, &mut keeps_access).map_err(of_service(name))?
+            else {
+                continue;
+            };
             check_references(self.before, &member.spec.task).map_err(|refusal| {
                 refuse(&format!(
                     "service {name} of revision {number} needs something that was deleted ({refusal})"
@@ -41,17 +45,35 @@ impl Deployment<'_> {
             members.push(member);
         }
         let commit = target.commit.clone();
-        self.finish(Revision {
+        // A rollback from a failed revision ends that failure, even if the services have already been rolled back.
+        let may_be_futile = keeps_access
+            && self.before.stack_services(stack).count() == members.len()
+            && (current.has_succeeded || self.is_proven(current));
+        let plan = self.finish(Revision {
             members,
             commit,
             parent: target.parent,
             restores: Some(number),
             ..Revision::default()
-        })
+        })?;
+        if may_be_futile && plan.services.iter().all(|(_, effect)| *effect == Effect::Unchanged) {
+            return Err(refuse(&format!(
+                "restoring revision {number} would change nothing, because a rollback keeps the current restrictions \
+                 of access; to change them, deploy your files. For another revision, {choose}"
+            ))
+            .into());
+        }
+        Ok(plan)
     }
 
     /// Returns `member` with the parts that a rollback leaves as they are, or `None` for a job that no longer exists.
-    fn restored(&mut self, member: &Member, revision: &Revision) -> Result<Option<Member>, Refusal> {
+    /// Sets `keeps_access` if the result has other restrictions than `member`.
+    fn restored(
+        &mut self,
+        member: &Member,
+        revision: &Revision,
+        keeps_access: &mut bool,
+    ) -> Result<Option<Member>, Refusal> {
         let store = self.before;
         let name = &member.spec.name;
         let warnings = &mut self.plan.warnings;
@@ -69,7 +91,9 @@ impl Deployment<'_> {
         // A removed service returns with its last restrictions and secrets.
         if let Some(current) = service.map(|it| &it.spec).or_else(|| Some(&recorded().next_back()?.spec)) {
             keep_secrets(store, current, &mut spec, warnings);
-            spec = access::keep_restrictions(current, &spec, policy::default_mode(store))?;
+            let restricted = access::keep_restrictions(current, &spec, policy::default_mode(store))?;
+            *keeps_access |= restricted != spec;
+            spec = restricted;
             spec.registry_login.clone_from(&current.registry_login);
             if is_changed && !recorded().any(|it| it.applied_to(current) == *current) {
                 warnings.push(format!(

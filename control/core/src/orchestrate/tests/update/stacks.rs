@@ -230,3 +230,19 @@ fn pruned_service_returns_with_its_last_restriction() {
     cluster.change_stack(&options(), |it| it.roll_back(Some(1))).unwrap();
     assert_eq!(named(&cluster, "admin").spec.labels[CLIENTS], "none");
 }
+
+#[test]
+fn rollback_of_only_restrictions_is_refused() {
+    let (mut cluster, _) = updating(1, 1, UpdateConfig::default());
+    let restricted = |image, clients: &str| {
+        let mut member = member("app", image);
+        member.spec.labels.insert(CLIENTS.to_owned(), clients.to_owned());
+        [member]
+    };
+    deploy(&mut cluster, &[member("app", GOOD)]);
+    deploy(&mut cluster, &restricted(GOOD, "10.0.0.0/8"));
+    let refusal = roll_back(&mut cluster).unwrap_err().to_string();
+    assert!(refusal.contains("restoring revision 1 would change nothing"), "{refusal}");
+    deploy(&mut cluster, &restricted(BAD, "none"));
+    assert_eq!(roll_back(&mut cluster).unwrap().restores, Some(2));
+}
