@@ -218,6 +218,19 @@ async fn generated_image_name_is_never_pulled() {
 }
 
 #[tokio::test]
+async fn new_service_gets_the_build_that_the_stack_runs() {
+    let (daemon, _dir, path) =
+        daemon_with_stack("services: {web: {image: 'app:1', build: .}, worker: {image: 'app:1'}}\n");
+    daemon.set(STATUS, 200, r#"{"Revisions":[{"Number":1}]}"#);
+    let output = daemon.meshctl(&["stack", "deploy", "-d", "-c", &path, "shop"]).await;
+    let stack = deployed(&daemon);
+    for service in stack["Services"].as_array().unwrap() {
+        assert_eq!(service["TaskTemplate"]["ContainerSpec"]["Image"], "app:1@sha256:abc", "{output}");
+    }
+    assert!(output.contains("Service shop_worker gets the built image of shop_web"), "{output}");
+}
+
+#[tokio::test]
 async fn deploy_that_blocks_traffic_needs_confirmation() {
     let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
     let plan = r#"{"Services":[{"Current":{"Name":"shop_web"},

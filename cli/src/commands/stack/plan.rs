@@ -181,7 +181,10 @@ impl Deployment {
             let current = self.existing.get(&spec.name).map(|it| &it.spec);
             let current = current.filter(|it| it.labels.get(IMAGE_LABEL) == spec.labels.get(IMAGE_LABEL));
             let name = Build::with_tag(image(spec));
-            if let Some(origin) = self.stack.built_images.get(&name) {
+            let origin = self.stack.built_images.get(&name);
+            let deployed = self.existing.values().chain(&self.pruned);
+            let current = current.or_else(|| origin.and_then(|_| user_of_build(&name, deployed)));
+            if let Some(origin) = origin {
                 if flags.build {
                     self.images.iter().for_each(|image| image.apply(spec));
                 } else if let Some(current) = current {
@@ -194,7 +197,11 @@ impl Deployment {
                     if *origin == ImageName::Generated
                         || (was_built && !self.stack.pull_policies.contains_key(&spec.name))
                     {
-                        output.note(&format!("Service {} keeps its built image", spec.name));
+                        output.note(&if current.name == spec.name {
+                            format!("Service {} keeps its built image", spec.name)
+                        } else {
+                            format!("Service {} gets the built image of {}", spec.name, current.name)
+                        });
                         resolve = ResolveImage::Never;
                     }
                 } else if *origin == ImageName::Generated {
@@ -263,6 +270,19 @@ impl Deployment {
         let key = self.stack.keys.iter().find(|((of, known), _)| *of == kind && *known == name);
         Err(self.compose.error(key.map_or(&name, |(_, key)| key), message).into())
     }
+}
+
+/// Returns one of the `deployed` services that runs a build of the image `name`. Prefers a service that is not a job,
+/// because a rollback leaves jobs at the newer build.
+fn user_of_build<'a>(name: &str, deployed: impl Iterator<Item = &'a Service>) -> Option<&'a ServiceSpec> {
+    let is_user = |spec: &&ServiceSpec| {
+        spec.image().contains('@')
+            && spec.labels.get(IMAGE_LABEL).is_some_and(|it| Build::with_tag(it) == name)
+    };
+    let is_job = |spec: &&ServiceSpec| {
+        spec.mode.as_ref().is_some_and(|it| it.replicated_job.is_some() || it.global_job.is_some())
+    };
+    deployed.map(|it| &it.spec).filter(is_user).min_by_key(is_job)
 }
 
 /// Returns the commit that is checked out in `dir`, followed by `-dirty` if tracked files have changed.
