@@ -140,6 +140,9 @@ impl<'a> Deployment<'a> {
     fn finish(mut self, mut revision: Revision) -> Result<Plan, Problem> {
         let Options { stack, .. } = self.options;
         self.check_names(&revision)?;
+        for member in revision.members.iter().filter(|_| self.options.is_deployer) {
+            deployer::check_member(&self, member).map_err(of_service(&member.spec.name))?;
+        }
         self.leave_or_prune(&revision)?;
         for (at, member) in revision.members.iter().enumerate() {
             let name = &member.spec.name;

@@ -79,7 +79,8 @@ async fn deployer_changes_only_what_runs_inside_its_stack() {
     client
         .post(
             "/services/create",
-            r#"{"Name":"shop_foreign","TaskTemplate":{"ContainerSpec":{"Image":"agent:1"}}}"#,
+            r#"{"Name":"shop_foreign","TaskTemplate":{"ContainerSpec":{"Image":"agent:1"}},
+                "Labels":{"mesh.http":"taken.example:80"},"EndpointSpec":{"Ports":[{"TargetPort":80,"PublishedPort":81}]}}"#,
         )
         .await;
     client.post(DEPLOY, &stack("MQ==").to_string()).await;
@@ -125,6 +126,18 @@ async fn deployer_changes_only_what_runs_inside_its_stack() {
     ] {
         let (status, body) = deploy(pointer, &fields).await;
         assert!(status == StatusCode::FORBIDDEN && body.contains(named), "{fields}: {status} {body}");
+    }
+    // The refusal is the same whether or not another stack has the route, port or secret.
+    let secret = format!("{CONTAINER}/Secrets/0");
+    let route = |host: &str| json!({"Labels": {"mesh.http": format!("{host}.example:80")}});
+    let port =
+        |number: u16| json!({"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": number}]}});
+    for (pointer, taken, free) in [
+        ("/Services/0", route("taken"), route("free")),
+        ("/Services/0", port(81), port(82)),
+        (secret.as_str(), json!({"SecretName": "shop_foreign"}), json!({"SecretName": "missing"})),
+    ] {
+        assert_eq!(deploy(pointer, &taken).await, deploy(pointer, &free).await);
     }
     assert_eq!(client.replicated.store().index(), index);
     let (status, body) =

@@ -4,11 +4,12 @@
 use std::collections::BTreeSet;
 
 use super::{Deployment, Problem, of_service};
+use crate::command::validate;
 use crate::content::{Content, split_version};
 use crate::id::{ConfigKind, SecretKind};
 use crate::image::repository;
 use crate::label::{IF_STATELESS, STACK, STACK_IMAGE};
-use crate::object::Service;
+use crate::object::{Member, Service};
 use crate::refusal::Refusal;
 use crate::spec::{ContainerSpec, Mount, MountSource, SecurityOptions, ServiceMode, ServiceSpec};
 use crate::store::{ContentKind, Key, Object, Store, Write};
@@ -39,6 +40,26 @@ pub fn own_service<'a>(
         Some(it) if repository(&it.spec.task.container.image) == repository(image) => Ok(it),
         Some(_) => refuse(format!("change the repository of the image of service {name}")),
     }
+}
+
+/// Fails unless `service` already uses a version of the secret or config `name`. Call this before looking the name up,
+/// so that the refusal does not reveal whether it exists.
+pub fn check_reference<K: ContentKind>(service: &Service, name: &str) -> Result<(), Refusal> {
+    let (base, _) = split_version(name);
+    if K::references(&service.spec.task).any(|(_, known)| split_version(known).0 == base) {
+        return Ok(());
+    }
+    refuse(format!("change the {}s of service {}", K::KIND, service.spec.name))
+}
+
+/// Fails unless a deployer may give its service the spec of `member`. Call this before the commands for that service,
+/// whose refusals name the objects of other stacks that conflict with the spec.
+pub(super) fn check_member(deployment: &Deployment<'_>, member: &Member) -> Result<(), Refusal> {
+    let (store, stack) = (deployment.before, deployment.options.stack.as_str());
+    let old = &own_service(store, stack, member.spec.name.as_str(), &member.spec.task.container.image)?.spec;
+    let mut spec = member.applied_to(old);
+    validate::service(&mut spec, Some(old), store.cluster_version())?;
+    check_service(store, stack, &spec, &deployment.declared)
 }
 
 /// Fails unless a deployer may commit the writes of `deployment`. The API checks the origin of an image's digest.

@@ -196,7 +196,15 @@ impl Resolved {
         for wanted in &mut request.services {
             if options.is_deployer {
                 // The lookup must use neither another service's credentials nor a registry of the deployer's choice.
-                deployer::own_service(store, &options.stack, &wanted.name, wanted.image())?;
+                let own = deployer::own_service(store, &options.stack, &wanted.name, wanted.image())?;
+                if let Some(container) = &wanted.task_template.container_spec {
+                    for it in container.secrets.iter().flatten() {
+                        deployer::check_reference::<SecretKind>(own, &it.secret_name)?;
+                    }
+                    for it in container.configs.iter().flatten() {
+                        deployer::check_reference::<ConfigKind>(own, &it.config_name)?;
+                    }
+                }
             }
             let lookup = request.images.remove(&wanted.name).unwrap_or_default();
             let current = store.service_by_name(&wanted.name).map(|it| &it.spec);
