@@ -51,6 +51,7 @@ fn bad_releases_lose_no_request() {
             let failed = deploy(script);
             assert!(failed.code == 1 && failed.stderr.contains(cause), "{failed:?}");
             assert!(failed.stderr.contains(&format!("site_web runs revision {last}\n")), "{failed:?}");
+            assert!(failed.stderr.contains(&format!("the stack is back at revision {last}.")), "{failed:?}");
         }
         assert_eq!(task_ids(&lab, "site_web"), serving);
         lab.shell(&dir, "meshctl stack rollback; meshctl stack rollback").ok();

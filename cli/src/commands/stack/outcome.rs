@@ -214,13 +214,21 @@ async fn failure(
     for service in status.services.iter().filter(|it| it.state == RolloutState::Failed) {
         report_failure(service, &format!("{}: ", service.service), client, output).await;
     }
-    for service in &status.services {
+    for service in
+        status.services.iter().filter(|it| !status.is_rolled_back || it.state == RolloutState::Failed)
+    {
         output.note(&format!("  {}", describe_revisions(service)));
     }
     let next = match status.revisions.last().map(|it| (it.restores, it.parent)) {
+        Some((_, Some(parent))) if status.is_rolled_back => {
+            return CliError::Failed(format!(
+                "Revision {revision} of stack {stack} has failed, and the stack is back at revision {parent}. Fix the \
+                 cause and deploy again."
+            ));
+        }
         Some((Some(_), _)) => format!(", or choose another revision from `meshctl stack history {stack}`"),
         Some((_, Some(parent))) => {
-            format!(", or return to revision {parent} with `meshctl stack rollback {stack}`")
+            format!(", or return the whole stack to revision {parent} with `meshctl stack rollback {stack}`")
         }
         _ => format!("; see `meshctl stack logs {stack}`"),
     };

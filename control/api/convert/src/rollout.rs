@@ -242,6 +242,7 @@ pub fn show_stack(stack: &str, observer: &Observer, store: &Store, now: Timestam
             .filter_map(|it| it.service)
             .flat_map(|it| addresses(it, store))
             .collect(),
+        is_rolled_back: status.is_back_at_parent(store, revision),
         is_deployer: false,
     }
 }

@@ -96,6 +96,8 @@ pub struct StackStatus {
     pub revisions: Vec<StackRevision>,
     /// The URLs and published ports of the services.
     pub addresses: Vec<String>,
+    /// Whether the revision has failed, and automatic rollbacks have returned the whole stack to its `Parent`.
+    pub is_rolled_back: bool,
     /// Whether the client has the deployer role.
     pub is_deployer: bool,
 }

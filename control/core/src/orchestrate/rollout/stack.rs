@@ -101,6 +101,27 @@ fn defines(member: &Member, task: &TaskSpec) -> bool {
     TaskSpec { force_update: task.force_update, ..member.spec.task.clone() }.is_equivalent(task)
 }
 
+impl StackRollout<'_> {
+    /// Returns whether `revision` has failed, and automatic rollbacks have undone all its changes.
+    pub fn is_back_at_parent(&self, store: &Store, revision: &Revision) -> bool {
+        let Some(parent) = store.revisions(&revision.stack).find(|it| Some(it.number) == revision.parent)
+        else {
+            return false;
+        };
+        let is_restored = |it: &MemberRollout<'_>| {
+            let earlier = parent.member(it.member.spec.name.as_str());
+            matches!(it.rollout.state, State::Complete(_) | State::Failed(Failure::RolledBack(_)))
+                && it
+                    .service
+                    .zip(earlier)
+                    .is_some_and(|(it, earlier)| earlier.applied_to(&it.spec) == it.spec)
+        };
+        matches!(self.state, State::Failed(_))
+            && self.members.len() == parent.members.len()
+            && self.members.iter().all(is_restored)
+    }
+}
+
 impl MemberRollout<'_> {
     /// Returns whether the service's spec differs from the revision.
     pub fn is_modified(&self) -> bool {

@@ -246,3 +246,14 @@ fn rollback_of_only_restrictions_is_refused() {
     deploy(&mut cluster, &restricted(BAD, "none"));
     assert_eq!(roll_back(&mut cluster).unwrap().restores, Some(2));
 }
+
+#[test]
+fn stack_is_back_at_parent_only_if_no_change_remains() {
+    let (mut cluster, _) = updating(1, 1, UpdateConfig::default());
+    for (app, other, expected) in [(GOOD, GOOD, false), (BAD, GOOD, true), (BAD, NEXT, false)] {
+        deploy(&mut cluster, &[member("app", app), member("other", other)]);
+        let (store, last) = (&cluster.store, cluster.store.revisions("shop").next_back().unwrap());
+        let status = Observer::new(last.since).stack_rollout(store, last, cluster.now);
+        assert_eq!(status.is_back_at_parent(store, last), expected, "{app} {other}");
+    }
+}
