@@ -328,7 +328,7 @@ async fn stalled_image_fetch_blocks_neither_other_tasks_nor_shutdown() {
     let why = |status: &TaskStatus| {
         (status.state == TaskState::Preparing && !status.err.is_empty()).then(|| status.err.clone())
     };
-    assert_eq!(agent.reported(stuck.id, why).await, "downloading the image to this node");
+    assert_eq!(agent.reported(stuck.id, why).await, "downloading the image to node w1 (2 MB received)");
 
     stuck.desired_state = TaskState::Shutdown;
     let begin = Instant::now();

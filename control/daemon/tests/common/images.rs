@@ -32,7 +32,7 @@ use super::fakes::FakeRuntime;
 pub struct FakeManager {
     /// Number of upcoming image transfers that the fake interrupts.
     breaks: AtomicU32,
-    /// Task whose image transfer never completes.
+    /// Task whose image transfer stalls after 2 MB.
     stuck: Option<TaskId>,
 }
 
@@ -68,7 +68,8 @@ impl ImagesRpc for FakeManager {
         request: Request<FetchImageRequest>,
     ) -> Result<Response<Self::FetchStream>, Status> {
         if self.stuck.is_some_and(|task| task.to_string() == request.get_ref().task_id) {
-            return Ok(Response::new(stream::pending().boxed()));
+            let first = stream::iter([Ok(Piece { data: vec![0; 2_000_000] })]);
+            return Ok(Response::new(first.chain(stream::pending()).boxed()));
         }
         let breaks = |left: u32| left.checked_sub(1);
         let breaks = self.breaks.fetch_update(Ordering::SeqCst, Ordering::SeqCst, breaks).is_ok();

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use mesh_core::assignment::{AssignmentDigest, AssignmentSet, AssignmentUpdate, NodeRoleSpec};
 use mesh_core::id::TaskId;
-use mesh_core::object::{TaskCause, TaskDeparture, TaskState};
+use mesh_core::object::{TaskDeparture, TaskState};
 use mesh_dataplane::ProbeResults;
 use mesh_identity::files::FileError;
 use mesh_process::essential;
@@ -218,13 +218,7 @@ impl Agent {
                 }
             }
             Event::Listening { task, listening } => self.set_listening(task, listening),
-            Event::AwaitsImage { task } => {
-                if let Some(entry) = self.tasks.get_mut(&task).filter(|entry| entry.run.busy.is_some())
-                    && entry.set_error(Some(TaskCause::Downloading), "downloading the image to this node")
-                {
-                    self.outbox.put(task, entry.status.clone());
-                }
-            }
+            Event::AwaitsImage { task, received } => self.report_download(task, received),
             Event::Sandbox { task, container, started } => self.add_sandbox(task, container, started),
             Event::Facts(reply) => drop(reply.send(self.node.clone())),
             Event::Node(node) => self.node = *node,

@@ -39,8 +39,8 @@ pub enum Event {
     Listening { task: TaskId, listening: Listening },
     /// A task is about to be killed because it fills the node's disk. `error` is the message for its status.
     Evicted { task: TaskId, error: String },
-    /// A task's image is still being downloaded.
-    AwaitsImage { task: TaskId },
+    /// A task's image is still being downloaded. `received` counts the bytes that have arrived from other nodes.
+    AwaitsImage { task: TaskId, received: u64 },
     /// The timeout for removing a stopping task from the load balancers of all nodes has expired.
     DeregistrationTimeout { task: TaskId },
     /// The local tasks of a service have finished the requests to these removed routes.

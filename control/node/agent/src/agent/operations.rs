@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::id::TaskId;
+use mesh_core::object::TaskCause;
 use mesh_process::essential;
 use mesh_rpc::backoff::Backoff;
 use mesh_rpc::error::chain;
@@ -32,8 +33,24 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_min
 const DOWNLOAD_GRACE_PERIOD: Duration = Duration::from_mins(10);
 /// Time after which an unfinished image download is reported in the task's status.
 const DOWNLOAD_REPORT_DELAY: Duration = Duration::from_secs(1);
+/// Interval between further reports of a download's progress. Each report is a write to the Raft log.
+const DOWNLOAD_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Agent {
+    /// Shows in the status of `task` that its image is being downloaded, and the bytes `received` so far.
+    pub(super) fn report_download(&mut self, task: TaskId, received: u64) {
+        let progress = match received / 1_000_000 {
+            0 => String::new(),
+            megabytes => format!(" ({megabytes} MB received)"),
+        };
+        let message = format!("downloading the image to node {}{progress}", self.node.hostname);
+        if let Some(entry) = self.tasks.get_mut(&task).filter(|entry| entry.run.busy.is_some())
+            && entry.set_error(Some(TaskCause::Downloading), &message)
+        {
+            self.outbox.put(task, entry.status.clone());
+        }
+    }
+
     /// Starts `operation` for a task in the background.
     ///
     /// For `Operation::Prepare`, this converts the task's spec with `launch::launch` and passes the result to
@@ -116,15 +133,17 @@ async fn prepare(
         (prepared, _) => return prepared.map(Outcome::Prepared),
     };
     let fetched = tokio::spawn(
-        fetch(images, launch.id, launch.image.clone(), stop_requested.clone()).in_current_span(),
+        fetch(Arc::clone(&images), launch.id, launch.image.clone(), stop_requested.clone()).in_current_span(),
     );
     let fetched = async { fetched.await.unwrap_or(Err(FetchError::NoManager)) };
     let mut fetching = pin!(stop_requested.run_until_cancelled(fetched));
-    let fetched = if let Ok(fetched) = timeout(DOWNLOAD_REPORT_DELAY, &mut fetching).await {
-        fetched
-    } else {
-        let _ = agent.send(Event::AwaitsImage { task: launch.id });
-        fetching.await
+    let mut delay = DOWNLOAD_REPORT_DELAY;
+    let fetched = loop {
+        if let Ok(fetched) = timeout(delay, &mut fetching).await {
+            break fetched;
+        }
+        let _ = agent.send(Event::AwaitsImage { task: launch.id, received: images.received(&launch.image) });
+        delay = DOWNLOAD_REPORT_INTERVAL;
     };
     match fetched {
         Some(Ok(())) => runtime.prepare(launch).await.map(Outcome::Prepared),

@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
@@ -81,6 +82,14 @@ impl FetchError {
     }
 }
 
+/// The state that the concurrent requests for one image or layer share.
+#[derive(Default)]
+struct Download {
+    lock: Mutex<()>,
+    /// Number of bytes that have arrived from other nodes.
+    received: AtomicU64,
+}
+
 /// A downloader for the images of this node's tasks.
 pub struct ImageFetcher {
     images: Arc<dyn Images>,
@@ -88,7 +97,7 @@ pub struct ImageFetcher {
     manager: watch::Receiver<Option<Channel>>,
     /// Locks that are held during downloads, so that concurrent tasks download an image or a base layer only once.
     /// A key is either an image reference, or a source node's ID followed by a layer digest.
-    downloads: std::sync::Mutex<HashMap<String, Weak<Mutex<()>>>>,
+    downloads: std::sync::Mutex<HashMap<String, Weak<Download>>>,
     /// Permits that limit the number of concurrent transfers from other nodes.
     from_nodes: Semaphore,
 }
@@ -119,10 +128,15 @@ impl ImageFetcher {
         self.obtain(None, image).await
     }
 
+    /// Returns the number of bytes that the current download of `image` has received from other nodes.
+    pub(crate) fn received(&self, image: &str) -> u64 {
+        self.shared_download(image).received.load(Ordering::Relaxed)
+    }
+
     /// Downloads and records a missing image. Without a `task`, the image is a spare copy.
     async fn obtain(&self, task: Option<TaskId>, image: &str) -> Result<(), FetchError> {
-        let download_lock = self.download_lock(image);
-        let _guard = download_lock.lock().await;
+        let download = self.shared_download(image);
+        let _guard = download.lock.lock().await;
         if self.images.inspect(image).await.is_ok() {
             return Ok(());
         }
@@ -196,22 +210,22 @@ impl ImageFetcher {
             let header = |name| response.metadata().get(name).and_then(|value| value.to_str().ok());
             let from = header(IMAGE_SOURCE).unwrap_or_default().to_owned();
             // Declare the guard outside the `if`, so that the layer stays locked until the image has been received.
-            let (layer_lock, layer_guard);
+            let (layer_download, layer_guard);
             if may_wait
                 && layers.is_some()
                 && let Some(layer) = header(IMAGE_MISSING_LAYER)
             {
                 // A malicious source node can report any layer digest. Use separate locks for each source node, so that
                 // such a node cannot hold a lock that downloads from other nodes need.
-                layer_lock = self.download_lock(&format!("{from} {layer}"));
-                layer_guard = layer_lock.try_lock();
+                layer_download = self.shared_download(&format!("{from} {layer}"));
+                layer_guard = layer_download.lock.try_lock();
                 // Another download may have stored the layer while this request was in flight.
                 if layer_guard.is_err()
                     || self.images.layers().await?.iter().flatten().any(|stored| stored.to_string() == layer)
                 {
                     tracing::info!(%task, image, layer, "waiting for another download of a shared layer");
                     drop((response, layer_guard));
-                    drop(layer_lock.lock().await);
+                    drop(layer_download.lock.lock().await);
                     may_wait = false;
                     continue;
                 }
@@ -230,7 +244,9 @@ impl ImageFetcher {
     /// Streams an image archive from another node into the local store.
     async fn receive(&self, archive: Streaming<Piece>, image: &str) -> Result<(), FetchError> {
         let (sender, receiver) = transfer::channel();
-        let (sent, taken) = tokio::join!(send(archive, sender), self.images.receive(receiver, image));
+        let download = self.shared_download(image);
+        let (sent, taken) =
+            tokio::join!(send(archive, sender, &download.received), self.images.receive(receiver, image));
         // Check for a transfer error first. A failed transfer also makes the image store fail, so the transfer error is
         // the real cause.
         sent?;
@@ -258,13 +274,13 @@ impl ImageFetcher {
         self.images.pull(image, login, steps).await.map_err(FetchError::Registry)
     }
 
-    /// Returns the lock that serializes the downloads with this `key`. See [`Self::downloads`].
-    fn download_lock(&self, key: &str) -> Arc<Mutex<()>> {
+    /// Returns the state of the downloads with this `key`. See [`Self::downloads`].
+    fn shared_download(&self, key: &str) -> Arc<Download> {
         let mut downloads = self.downloads.lock().unwrap_or_else(PoisonError::into_inner);
-        downloads.retain(|_, download_lock| download_lock.strong_count() > 0);
-        let download_lock = downloads.get(key).and_then(Weak::upgrade).unwrap_or_default();
-        downloads.insert(key.to_owned(), Arc::downgrade(&download_lock));
-        download_lock
+        downloads.retain(|_, download| download.strong_count() > 0);
+        let download = downloads.get(key).and_then(Weak::upgrade).unwrap_or_default();
+        downloads.insert(key.to_owned(), Arc::downgrade(&download));
+        download
     }
 }
 
@@ -281,8 +297,12 @@ fn is_invalid_image(error: &ImageError) -> bool {
     )
 }
 
-async fn send(archive: Streaming<Piece>, sender: Sender) -> Result<(), FetchError> {
-    let mut parts = pin!(archive.map(|piece| piece.map(|piece| piece.data.into())).peekable());
+async fn send(archive: Streaming<Piece>, sender: Sender, received: &AtomicU64) -> Result<(), FetchError> {
+    let count = |Piece { data }: Piece| {
+        received.fetch_add(data.len() as u64, Ordering::Relaxed);
+        data.into()
+    };
+    let mut parts = pin!(archive.map(|piece| piece.map(count)).peekable());
     let begun = timeout(FIRST_BYTE_TIMEOUT, parts.as_mut().peek()).await;
     begun.map_err(|_| FetchError::Stalled { after: FIRST_BYTE_TIMEOUT })?;
     // Forward the image archive to the local image store. Return `Ok` even if the store stops reading early, because
