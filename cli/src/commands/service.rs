@@ -8,7 +8,7 @@ mod pretty;
 mod promote;
 mod ps;
 mod rebalance;
-mod rm;
+pub(super) mod rm;
 mod rollback;
 mod run;
 mod scale;

@@ -260,6 +260,31 @@ async fn deploy_that_blocks_traffic_needs_confirmation() {
 }
 
 #[tokio::test]
+async fn removing_an_authentication_service_warns_about_its_routes() {
+    let (daemon, _dir, path) = daemon_with_stack("services: {web: {image: 'app:1'}}\n");
+    let labels = r#""Labels":{"mesh.http":"a.example:80","mesh.route.forward-auth":"http://old:80/","#;
+    let before = SERVICES.replacen(r#""Labels":{"#, labels, 1);
+    let after = before.replace("shop_old", "shop_other");
+    daemon.set("GET /mesh/v1/map", 200, "{}");
+    daemon.set("POST /mesh/v1/stacks/shop/rollback", 200, "{}");
+    for (services, command, warns) in [
+        (&before, &["stack", "diff", "--prune", "-c", &path, "shop"][..], true),
+        (&before, &["service", "rm", "unrelated"], false),
+        (&after, &["service", "rm", "oldid"], true),
+        (&after, &["stack", "rm", "shop"], true),
+        (&after, &["stack", "rollback", "-d", "--prune", "shop"], true),
+    ] {
+        daemon.set("GET /services", 200, services);
+        let output = daemon.meshctl(command).await;
+        assert_eq!(
+            output.contains("service shop_old, route a.example of service shop_web"),
+            warns,
+            "{output}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn deployment_ends_with_one_verdict() {
     let failed = json!({"Service": "web", "State": "Failed", "Message": "rolled back", "Error": "exit 1", "Revisions": [1]});
     let held =

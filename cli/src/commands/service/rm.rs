@@ -1,6 +1,8 @@
 //! The `meshctl service rm` command.
 
 use clap::Args;
+use mesh_api::engine::filter::Filters;
+use mesh_api::engine::service::ServiceSpec;
 
 use super::wait::wait_converged;
 use crate::client::Client;
@@ -24,5 +26,30 @@ pub async fn run(args: &RmArgs, client: &Client, output: &mut Output) -> Result<
     })
     .await;
     let converged = wait_converged(client, output).await;
+    check_remaining_routes(client, output).await;
     removed.and(converged)
+}
+
+/// Calls [`warn_about_missing_auth`] for the services that remain after a removal, if the daemon lists them.
+pub async fn check_remaining_routes(client: &Client, output: &mut Output) {
+    if let Ok(services) = client.services(&Filters::default()).await {
+        warn_about_missing_auth(&services.iter().map(|it| &it.spec).collect::<Vec<_>>(), output);
+    }
+}
+
+/// Prints a warning for each route of `services` whose `forward-auth` service is not among them.
+pub fn warn_about_missing_auth(services: &[&ServiceSpec], output: &mut Output) {
+    for spec in services {
+        for route in &spec.routing().routes {
+            if let Some(auth) = &route.options.forward_auth
+                && services.iter().all(|it| it.name != auth.service)
+            {
+                output.note(&format!(
+                    "warning: without the authentication service {}, route {route} of service {} responds with \
+                     status 503",
+                    auth.service, spec.name
+                ));
+            }
+        }
+    }
 }

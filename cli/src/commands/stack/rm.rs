@@ -9,6 +9,7 @@ use mesh_api::mesh::{Object, WatchEvent};
 
 use super::name::{NameFlags, stack_name, with_stack};
 use crate::client::{Client, ContentKind};
+use crate::commands::service::rm::check_remaining_routes;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::watch::watch_until;
@@ -57,6 +58,7 @@ pub async fn run(args: &RmArgs, client: &Client, output: &mut Output) -> Result<
             }
         }
     }
+    check_remaining_routes(client, output).await;
     if failed { Err(CliError::AlreadyReported) } else { Ok(()) }
 }
 

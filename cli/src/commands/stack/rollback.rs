@@ -7,6 +7,7 @@ use mesh_api::mesh::{StackOptions, StackPlan};
 use super::name::{StackName, stack_path, with_stack};
 use super::outcome;
 use crate::client::Client;
+use crate::commands::service::rm::check_remaining_routes;
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -48,6 +49,9 @@ pub async fn run(args: &RollbackArgs, client: &Client, output: &mut Output) -> R
     let done: StackPlan = client.http().post(&path, &options).await?;
     done.restores.iter().try_for_each(|number| output.line(&format!("Restoring revision {number}")))?;
     outcome::show_changes(&done, output)?;
+    if args.prune {
+        check_remaining_routes(client, output).await;
+    }
     if args.detach {
         return outcome::detach(&name, &done, output);
     }

@@ -10,6 +10,7 @@ use mesh_api::policy::PolicyReport;
 use mesh_map::impact::{Impact, Specs, disconnection, disconnects, restrictions};
 
 use crate::client::Client;
+use crate::commands::service::rm::warn_about_missing_auth;
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -53,6 +54,9 @@ pub async fn find_blocked(
     let mut after = before.clone();
     after.retain(|name, _| stays(name));
     after.extend(plan.services.iter().map(|it| (it.spec.name.clone(), it.spec.clone())));
+    if !pruned.is_empty() {
+        warn_about_missing_auth(&after.values().collect::<Vec<_>>(), output);
+    }
     let impact = |edge| {
         disconnection(&before, &after, edge).or_else(|| narrowed.iter().find_map(|it| it.impact(edge)))
     };
