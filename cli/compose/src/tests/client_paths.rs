@@ -67,6 +67,16 @@ fn copied_directory_yields_to_inner_mounts() {
 }
 
 #[test]
+fn writable_file_is_reported_as_read_only() {
+    for (option, note) in
+        [("", "; tasks cannot write to it"), (":rw", "; tasks cannot write to it"), (":ro", "")]
+    {
+        let stack = deploy(&format!("@volumes: ['./a.env:/a{option}']"), Deployed::default()).unwrap();
+        assert_eq!(stack.client_paths.report, [format!("web: ./a.env is copied to the nodes{note}")]);
+    }
+}
+
+#[test]
 fn directory_is_not_copied_if_too_large_or_link_escapes() {
     let many = LoadContext { list: |dir| Ok(vec![dir.join("a")]), ..context() };
     let escaping = LoadContext { real_path: |path| Ok(path.file_name().unwrap().into()), ..context() };
