@@ -144,6 +144,7 @@ impl<'a> Deployment<'a> {
             deployer::check_member(&self, member).map_err(of_service(&member.spec.name))?;
         }
         self.leave_or_prune(&revision)?;
+        self.lift_constraints(&revision)?;
         for (at, member) in revision.members.iter().enumerate() {
             let name = &member.spec.name;
             self.release_claims(&member.spec, &revision.members[at + 1..]).map_err(of_service(name))?;

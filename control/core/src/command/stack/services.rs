@@ -74,6 +74,22 @@ impl Deployment<'_> {
         Ok(())
     }
 
+    /// Removes the constraints that `revision` changes from the services that mount volumes. Each gets its new ones when it
+    /// is written, so that only the final constraints must leave a node for all services of a volume.
+    pub(super) fn lift_constraints(&mut self, revision: &Revision) -> Result<(), Refusal> {
+        for Member { spec, .. } in &revision.members {
+            if let Some(old) = self.before.service_by_name(spec.name.as_str())
+                && old.spec.task.placement.constraints != spec.task.placement.constraints
+                && old.spec.task.node_volumes().next().is_some()
+            {
+                let mut lifted = Service::clone(old);
+                lifted.spec.task.placement.constraints.clear();
+                self.write(Write::update(lifted.into()))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Takes the routes and ports from those `later` services that hold one which `spec` needs. Each gets its own back
     /// when it is written, so that only the final state must be free of conflicts.
     pub(super) fn release_claims(&mut self, spec: &ServiceSpec, later: &[Member]) -> Result<(), Refusal> {

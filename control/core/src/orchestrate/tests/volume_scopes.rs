@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use super::volumes::{only, set_env, with_volume};
 use super::*;
+use crate::command::stack::Options;
 use crate::command::{run_job, share_volume, volume_warnings};
-use crate::label::{SCHEDULE, VOLUME_SCOPE, VolumeScope};
-use crate::object::{MovePhase, UpdateState};
+use crate::label::{DEPENDS_ON, SCHEDULE, VOLUME_SCOPE, VolumeScope};
+use crate::object::{Member, MovePhase, UpdateState};
 use crate::spec::{Mount, MountSource, ServiceSpec, UpdateOrder};
 use crate::testing::volume;
 
@@ -107,6 +108,30 @@ fn drain_moves_volume_of_scheduled_job_without_interrupting_its_start() {
         assert_ne!(cluster.store.volume_location("data").unwrap().node, home);
         let states: Vec<_> = cluster.store.service_tasks(job).map(|task| task.status.state).collect();
         assert_eq!(states, [TaskState::Complete; 2]);
+    }
+}
+
+#[test]
+fn deployment_moves_all_users_of_a_volume_at_once() {
+    for has_dependency in [false, true] {
+        let mut cluster = cluster();
+        let [one, two] = [2, 3].map(NodeId::from_bits);
+        let options = Options { stack: "shop".to_owned(), ..Options::default() };
+        let deploy = |cluster: &mut VirtualCluster, db, web| {
+            let mut web = on(web, mounting("web", 1, &["data"]));
+            web.labels.extend(has_dependency.then(|| (DEPENDS_ON.to_owned(), "db:healthy".to_owned())));
+            let members = [on(db, with_volume(1)), web].map(|spec| Member { spec, keeps_scale: false });
+            let plan = cluster.change_stack(&options, |it| it.deploy(members.into(), String::new()));
+            cluster.run_for(secs(60));
+            plan
+        };
+        deploy(&mut cluster, one, one).unwrap();
+        deploy(&mut cluster, two, one).unwrap_err();
+        deploy(&mut cluster, two, two).unwrap();
+        assert_eq!(common_node(&cluster, 2), two);
+        cluster.change_stack(&options, |it| it.roll_back(None)).unwrap();
+        cluster.run_for(secs(60));
+        assert_eq!(common_node(&cluster, 2), one);
     }
 }
 
