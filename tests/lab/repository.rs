@@ -398,6 +398,13 @@ fn each_copy_of_a_volume_is_restored_before_its_task_starts() {
         fs::write(file(node, volume), format!("{volume} of n{node}")).unwrap();
     }
     desk.on(1, "meshctl backup setup --env-file backup.env; meshctl backup run").ok();
+    assert!(!lab.must("status").contains("no backup"));
+    lab.must("service update --constraint-add node.hostname==n1 logs");
+    lab.wait("the removal", || (lab.ctl_on(2, &["volume", "rm", "logs"]).code == 0).then_some(()));
+    // The times of backups are whole seconds.
+    thread::sleep(Duration::from_secs(1));
+    lab.must("service update --constraint-rm node.hostname==n1 logs");
+    lab.wait("the advice", || lab.must("status").contains("have no backup: logs").then_some(()));
     destroy(&lab, [1, 2]);
     desk.refuses(3, "meshctl backup restore --cluster --env-file backup.env", "no missing item are starting");
     assert!(desk.on(3, "meshctl status").stdout.contains("backup restore logs@n2"));

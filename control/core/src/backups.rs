@@ -15,7 +15,7 @@ use std::time::Duration;
 pub use self::contents::{Capture, captures, image_references};
 pub use self::snapshots::{Snapshot, expired};
 use crate::id::NodeId;
-use crate::label::{self, Labels, Parsed, ServiceValues};
+use crate::label::{self, Labels, Parsed, ServiceValues, VolumeScope};
 use crate::object::{
     BackupRun, BackupSettings, Backups, Item, PendingItem, Repository, RepositoryCheck, Trigger,
 };
@@ -179,21 +179,23 @@ impl Store {
 
     /// Returns whether the present data of the cluster volume `name` has a backup.
     pub fn can_restore(&self, name: &str) -> bool {
-        self.saved_at(&Item::Volume { name: name.to_owned(), host: None }).is_some()
+        self.saved_at(name, None).is_some()
     }
 
-    /// Returns the time of the last backup of `item`, a volume. A backup of an earlier volume with its name does not count.
-    pub fn saved_at(&self, item: &Item) -> Option<Timestamp> {
-        let volume = self.volume(item.volume()?);
-        let since = volume.map(|it| whole_seconds(it.emptied_at.max(it.meta.created_at)));
-        self.backups()?.saved.get(&item.name()).copied().filter(|at| since <= Some(*at))
-    }
-
-    /// Returns the time of the last backup of the copy of the volume `name` on the node `hostname`.
-    pub fn copy_saved_at(&self, name: &str, hostname: &str) -> Option<Timestamp> {
-        let items =
-            [None, Some(contents::host(hostname))].map(|host| Item::Volume { name: name.to_owned(), host });
-        items.iter().filter_map(|item| self.saved_at(item)).max()
+    /// Returns the time of the last backup of the volume `name`, or of its copy on `node` if it has node scope. A backup
+    /// of an earlier volume or copy with that name does not count.
+    pub fn saved_at(&self, name: &str, node: Option<NodeId>) -> Option<Timestamp> {
+        let volume = self.volume(name)?;
+        let (host, created_at) = match volume.scope {
+            VolumeScope::Cluster => (None, None),
+            VolumeScope::Node => {
+                let node = self.node(node?)?;
+                (Some(contents::host(&node.description.hostname)), node.volume_copy(name)?.created_at)
+            }
+        };
+        let since = volume.emptied_at.max(volume.meta.created_at).max(created_at.unwrap_or_default());
+        let saved = self.backups()?.saved.get(&Item::Volume { name: name.to_owned(), host }.name());
+        saved.copied().filter(|at| whole_seconds(since) <= *at)
     }
 
     /// Returns the names of the saved copies of the volume `name`, as [`Item::name`] writes them.

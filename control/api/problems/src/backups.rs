@@ -6,7 +6,7 @@ use mesh_api::status::Severity::{Advice, Warning};
 use mesh_api::status::{Problem, ProblemKind as Kind, SubjectKind};
 use mesh_convert::time_text;
 use mesh_core::backups::{captures, restore};
-use mesh_core::object::{Backups, PendingItem};
+use mesh_core::object::{Backups, Item, PendingItem};
 use mesh_core::spec::Role;
 use mesh_core::store::Store;
 use mesh_core::time::Timestamp;
@@ -83,9 +83,12 @@ fn enumerate(names: &BTreeSet<String>) -> Option<String> {
 }
 
 fn unsaved_volumes(store: &Store) -> Option<Problem> {
-    let unsaved =
-        captures(store).into_iter().flat_map(|it| it.items).filter(|item| store.saved_at(item).is_none());
-    let names = enumerate(&unsaved.filter_map(|item| item.volume().map(str::to_owned)).collect())?;
+    let mut unsaved = BTreeSet::new();
+    for capture in captures(store) {
+        let (names, node) = (capture.items.iter().filter_map(Item::volume), capture.node.ok());
+        unsaved.extend(names.filter(|name| store.saved_at(name, node).is_none()).map(str::to_owned));
+    }
+    let names = enumerate(&unsaved)?;
     Some(Problem::new(
         Kind::NoBackup,
         Advice,

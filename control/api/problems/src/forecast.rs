@@ -122,7 +122,7 @@ fn only_copies(store: &Store, node: &Node) -> Vec<Problem> {
         .extend(tasks().flat_map(|it| &it.volumes).filter(|it| store.cluster_volume(it).is_none()).cloned());
     let volumes = volumes.into_iter().map(|name| {
         let subject = SubjectKind::Volume.named(&name);
-        match store.copy_saved_at(&name, &node.description.hostname) {
+        match store.saved_at(&name, Some(node.id)) {
             Some(at) => effect(
                 Kind::Volume,
                 subject,

@@ -367,7 +367,7 @@ fn backup_of_a_removed_volume_does_not_count_for_its_successor() {
     let mut cluster = cluster();
     let db = start(&mut cluster, 2, with_volumes("db", "n2", &["data"]));
     record_as_saved(&mut cluster, "data");
-    assert!(cluster.store.saved_at(&data("data")).is_some());
+    assert!(cluster.store.saved_at("data", None).is_some());
     cluster.remove_service(db).unwrap();
     cluster.run_for(MINUTE);
     cluster.disk(NodeId::from_bits(2)).remove("data");
@@ -377,11 +377,26 @@ fn backup_of_a_removed_volume_does_not_count_for_its_successor() {
     let warnings = crate::command::volume_warnings(&cluster.store, None, cluster.store.service(db).unwrap());
     assert!(warnings.iter().any(|it| it.contains("data starts empty")), "{warnings:?}");
     cluster.run_for(MINUTE);
-    assert_eq!((cluster.running(db), cluster.store.saved_at(&data("data"))), (1, None));
+    assert_eq!((cluster.running(db), cluster.store.saved_at("data", None)), (1, None));
 }
 
 fn global(name: &str, host: &str, volumes: &[&str]) -> ServiceSpec {
     ServiceSpec { mode: ServiceMode::Global, ..with_volumes(name, host, volumes) }
+}
+
+#[test]
+fn backup_of_a_removed_copy_does_not_count_for_its_successor() {
+    let (mut cluster, node) = (cluster(), NodeId::from_bits(2));
+    start(&mut cluster, 2, global("logger", "n2", &["logs"]));
+    let copy = captures(&cluster.store)[0].items[0].name();
+    record_as_saved(&mut cluster, &copy);
+    assert!(cluster.store.saved_at("logs", Some(node)).is_some());
+    let now = cluster.now;
+    cluster.disk(node).get_or_create("logs").copy.created_at = Some(now);
+    cluster.run_for(MINUTE);
+    assert_eq!(cluster.store.saved_at("logs", Some(node)), None);
+    record_as_saved(&mut cluster, &copy);
+    assert!(cluster.store.saved_at("logs", Some(node)).is_some());
 }
 
 #[test]

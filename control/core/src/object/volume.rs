@@ -124,6 +124,9 @@ pub struct VolumeCopy {
     /// Whether the copy was created with the label `mesh.backup=off`.
     #[cbor(n(3), skip_if = "mesh_encoding::is_default")]
     pub skips_backup: bool,
+    /// The time at which the copy was created, by its node's clock, if the file system records that time.
+    #[n(4)]
+    pub created_at: Option<Timestamp>,
 }
 
 /// The state of a [`VolumeCopy`], as its node knows it.
@@ -222,7 +225,7 @@ impl Stamp {
 impl VolumeCopy {
     /// Creates the description of a copy without labels.
     pub fn new(state: CopyState, stamp: Option<Stamp>) -> Self {
-        Self { state, stamp, scope: None, skips_backup: false }
+        Self { state, stamp, scope: None, skips_backup: false, created_at: None }
     }
 
     /// Returns whether a move may overwrite this copy with a volume whose current copy has the stamp `source`. The copy

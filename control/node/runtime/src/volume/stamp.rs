@@ -4,10 +4,12 @@
 //! if the volume is removed directly through a Docker Engine.
 
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use mesh_core::label::{Parsed, VolumeValues};
 use mesh_core::object::{CopyState, Stamp, StampAction, VolumeCopy, VolumeReport};
 use mesh_core::spec::Labels;
+use mesh_core::time::Timestamp;
 
 use super::marks::Mark;
 use super::transfer::NamedVolume;
@@ -40,7 +42,14 @@ impl Volume {
         };
         let labels = Parsed::<VolumeValues>::from(self.spec.labels.clone());
         let VolumeValues { scope, backup } = *labels.parsed();
-        VolumeCopy { state, stamp: self.stamp, scope, skips_backup: backup == Some(false) }
+        VolumeCopy { scope, skips_backup: backup == Some(false), ..VolumeCopy::new(state, self.stamp) }
+    }
+
+    /// Returns the birth time of the volume's directory. A Docker Engine instead reports the time of the directory's last
+    /// change, which every backup advances. Blocking.
+    fn born_at(&self) -> Option<Timestamp> {
+        let created = self.mountpoint.parent()?.metadata().ok()?.created().ok()?;
+        Some(Timestamp::ZERO + created.duration_since(UNIX_EPOCH).ok()?)
     }
 
     /// Durably replaces the copy's stamp. Blocking.
@@ -62,11 +71,16 @@ pub async fn report(volumes: &dyn Volumes) -> Result<VolumeReport, RuntimeError>
             || !it.spec.name.bytes().all(|byte| byte.is_ascii_hexdigit())
     });
     let marks = volumes.marks().clone();
-    let removed = blocking(move || Ok(marks.removed())).await?;
-    let removed =
-        removed.into_iter().map(|(name, stamp)| (name, VolumeCopy::new(CopyState::Removed, Some(stamp))));
-    let copies = removed.chain(listed.iter().map(|volume| (volume.spec.name.clone(), volume.copy())));
-    Ok(VolumeReport { copies: copies.collect(), is_outdated: false })
+    blocking(move || {
+        let removed = marks.removed().into_iter();
+        let removed = removed.map(|(name, stamp)| (name, VolumeCopy::new(CopyState::Removed, Some(stamp))));
+        let present = listed.iter().map(|volume| {
+            let created_at = volume.spec.is_plain().then(|| volume.born_at()).flatten();
+            (volume.spec.name.clone(), VolumeCopy { created_at, ..volume.copy() })
+        });
+        Ok(VolumeReport { copies: removed.chain(present).collect(), is_outdated: false })
+    })
+    .await
 }
 
 /// The operation before which [`check_stamps`] checks a task's volumes.

@@ -166,7 +166,7 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<Json<ClusterVolumes>,
         if store.volume_obstacle(volume) == Some(VolumeObstacle::Missing) {
             let (name, node, scope) = (volume.name.clone(), String::new(), volume.scope.to_string());
             let (driver, status) = ("local".to_owned(), "missing".to_owned());
-            let last_backup = last_backup(&store, &name, &node);
+            let last_backup = last_backup(&store, &name, None);
             volumes.push(ClusterVolume {
                 name,
                 node,
@@ -182,8 +182,8 @@ pub async fn list(State(api): State<ClusterApi>) -> Result<Json<ClusterVolumes>,
     Ok(Json(ClusterVolumes { volumes, warnings }))
 }
 
-fn last_backup(store: &Store, name: &str, hostname: &str) -> String {
-    store.copy_saved_at(name, hostname).map(time_text).unwrap_or_default()
+fn last_backup(store: &Store, name: &str, node: Option<NodeId>) -> String {
+    store.saved_at(name, node).map(time_text).unwrap_or_default()
 }
 
 fn show(store: &Store, node: NodeId, mut volume: VolumeInfo) -> ClusterVolume {
@@ -201,7 +201,7 @@ fn show(store: &Store, node: NodeId, mut volume: VolumeInfo) -> ClusterVolume {
         Some(volume.stale_since).filter(|it| *it > 0).map(|it| Timestamp::ZERO + Duration::from_secs(it));
     ClusterVolume {
         stale_since: stale_since.map(time_text).unwrap_or_default(),
-        last_backup: last_backup(store, &volume.name, &store.hostname(node)),
+        last_backup: last_backup(store, &volume.name, Some(node)),
         tasks: users.map(|task| task.slot_name()).collect(),
         status: status.unwrap_or_else(|| "current".to_owned()),
         node: store.hostname(node),
