@@ -1,5 +1,6 @@
 //! Tests that run whole commands against a fake daemon, and shared test helpers.
 
+mod backup;
 mod container;
 mod dns;
 mod fake_daemon;

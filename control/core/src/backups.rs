@@ -172,11 +172,6 @@ pub fn request_run(store: &Store, trigger: Trigger, now: Timestamp) -> Result<(u
 }
 
 impl Store {
-    /// Returns whether the item with this [name](Item::name) has been saved completely at least once.
-    pub(crate) fn has_backup(&self, name: &str) -> bool {
-        self.backups().is_some_and(|it| it.saved.contains_key(name))
-    }
-
     /// Returns whether the present data of the cluster volume `name` has a backup.
     pub fn can_restore(&self, name: &str) -> bool {
         self.saved_at(name, None).is_some()
@@ -190,7 +185,7 @@ impl Store {
             VolumeScope::Cluster => (None, None),
             VolumeScope::Node => {
                 let node = self.node(node?)?;
-                (Some(contents::host(&node.description.hostname)), node.volume_copy(name)?.created_at)
+                (Some(contents::origin(node)), node.volume_copy(name)?.created_at)
             }
         };
         let since = volume.emptied_at.max(volume.meta.created_at).max(created_at.unwrap_or_default());

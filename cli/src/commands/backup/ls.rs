@@ -80,9 +80,11 @@ pub async fn snapshots(
     Ok(all)
 }
 
-/// Returns whether `snapshot` holds the volume `name`, or one node's copy of it.
+/// Returns whether `snapshot` holds the volume `name`, or one node's copy of it. `NAME@HOSTNAME` matches the copies of all
+/// nodes that have had this hostname.
 pub fn has_volume(snapshot: &BackupSnapshot, name: &str) -> bool {
-    snapshot.kind == "volume" && (snapshot.name == name || snapshot.name.split('@').next() == Some(name))
+    let rest = snapshot.name.strip_prefix(name);
+    snapshot.kind == "volume" && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('@'))
 }
 
 /// Lists the backups, newest first.

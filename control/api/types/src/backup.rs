@@ -120,7 +120,7 @@ pub struct BackupSnapshot {
     pub time: String,
     /// `state`, `image` or `volume`.
     pub kind: String,
-    /// An image's reference, or a volume's name. A volume with node scope has the name `NAME@HOSTNAME`.
+    /// An image's reference, or a volume's name. A volume with node scope has the name `NAME@HOSTNAME@NODEID`.
     pub name: String,
     /// Whether the snapshot has the state, and its run has saved everything else.
     pub ends_complete_run: bool,

@@ -20,6 +20,13 @@ pub(super) fn host(hostname: &str) -> String {
     hostname.replace(|it: char| !it.is_ascii_alphanumeric() && !"_.-".contains(it), "_")
 }
 
+/// Returns the [host](Item::host) of the copies on `node`. It includes the start of the node's ID, because any worker can
+/// take the hostname of a removed node, and its backups would displace that node's. A joining node can search for an ID
+/// with a chosen start, so the start must be long.
+pub(super) fn origin(node: &Node) -> String {
+    format!("{}@{:.12}", host(&node.description.hostname), node.id.to_string())
+}
+
 /// Returns the copies of all volumes that have data and have not opted out.
 pub fn captures(store: &Store) -> Vec<Capture> {
     let (mut all, mut open) = (Vec::new(), BTreeMap::new());
@@ -62,14 +69,8 @@ fn copies(store: &Store, volume: &Volume) -> Vec<(Item, Result<NodeId, String>)>
     if volume.scope == VolumeScope::Node {
         let copies = store.volume_copies(name).into_iter();
         let current = copies.filter(|(node, copy)| copy.state == CopyState::Current && is_wanted(node.id));
-        let item =
-            |node: &Node| Item::Volume { name: name.clone(), host: Some(host(&node.description.hostname)) };
-        // Any worker can take the hostname of a removed node, and its backups would displace that node's.
-        let may_continue = |node: &Node| {
-            store.may_have_volume(node, name) || store.volume_sets_named(name).any(|set| set.node == node.id)
-        };
-        let trusted = current.filter(|(node, _)| may_continue(node) || !store.has_backup(&item(node).name()));
-        return trusted.map(|(node, _)| (item(node), Ok(node.id))).collect();
+        let item = |node: &Node| Item::Volume { name: name.clone(), host: Some(origin(node)) };
+        return current.map(|(node, _)| (item(node), Ok(node.id))).collect();
     }
     let node = store.volume_location(name).map(|set| set.node);
     let has_data = volume.stamp.is_some() && volume.pending != Some(StampAction::Create);

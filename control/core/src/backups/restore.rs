@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::contents::host;
+use super::contents::{host, origin};
 use super::snapshots::newest;
 use super::{Snapshot, Step, captures, check_not_restoring, configured, image_references, put};
 use crate::id::{Entropy, NodeId, VolumeId};
@@ -98,8 +98,9 @@ fn volumes_with_data(store: &Store) -> Vec<(String, Vec<Item>)> {
     let saved: Vec<_> = captures(store).into_iter().flat_map(|it| it.items).collect();
     let items = |volume: &Volume| {
         let name = &volume.name;
-        let hosts = store.volume_hosts(name).into_iter().map(|node| Some(host(&store.hostname(node))));
-        let mut items: Vec<_> = hosts.map(|host| Item::Volume { name: name.clone(), host }).collect();
+        let hosts = store.volume_hosts(name).into_iter().filter_map(|node| store.node(node));
+        let mut items: Vec<_> =
+            hosts.map(|node| Item::Volume { name: name.clone(), host: Some(origin(node)) }).collect();
         items.retain(|item| saved.contains(item));
         items.extend(volume.stamp.map(|_| Item::Volume { name: name.clone(), host: None }));
         items.sort_unstable();
@@ -235,8 +236,8 @@ pub fn target(store: &Store, volume: Option<&str>) -> Option<NodeId> {
 /// Returns the node with the hostname in `item`, if that node is ready and may run a service of the volume. Any worker can
 /// take the hostname of a removed node, so the name is not enough to receive that node's data.
 pub fn namesake(store: &Store, item: &Item) -> Option<NodeId> {
-    let Item::Volume { name, host: Some(wanted) } = item else { return None };
-    let node = store.nodes().find(|it| has_reported(it) && host(&it.description.hostname) == *wanted)?;
+    let (name, wanted) = (item.volume()?, item.host()?.split('@').next()?);
+    let node = store.nodes().find(|it| has_reported(it) && host(&it.description.hostname) == wanted)?;
     store.volume_owners(name).values().any(|it| it.spec.task.placement.admits(node)).then_some(node.id)
 }
 

@@ -162,12 +162,12 @@ fn volumes_of_connected_tasks_are_captured_together() {
         3,
         ServiceSpec { mode: ServiceMode::Global, ..with_volumes("five", "n3", &["logs"]) },
     );
-    assert_eq!(outline(&cluster.store), ["aa+bb+cc n2", "dd n2", "ee n3", "logs@n3 n3"]);
+    assert_eq!(outline(&cluster.store), ["aa+bb+cc n2", "dd n2", "ee n3", "logs@n3@000000000000 n3"]);
 
     cluster.disk(NodeId::from_bits(2)).get("dd").unwrap().copy.skips_backup = true;
     cluster.silence(NodeId::from_bits(3));
     cluster.run_for(MINUTE * 5);
-    assert_eq!(outline(&cluster.store), ["aa+bb+cc n2", "ee node n3 is down", "logs@n3 n3"]);
+    assert_eq!(outline(&cluster.store), ["aa+bb+cc n2", "ee node n3 is down", "logs@n3@000000000000 n3"]);
 }
 
 fn snapshot(item: Item, day: u32) -> Snapshot {
@@ -226,7 +226,7 @@ fn copy_goes_only_to_a_namesake_that_may_run_its_service() {
     let target = |host: &str| {
         restore::namesake(
             &cluster.store,
-            &Item::Volume { name: "data".to_owned(), host: Some(host.to_owned()) },
+            &Item::Volume { name: "data".to_owned(), host: Some(format!("{host}@previous")) },
         )
     };
     assert_eq!([target("n2"), target("n3")], [Some(NodeId::from_bits(2)), None]);
@@ -400,14 +400,21 @@ fn backup_of_a_removed_copy_does_not_count_for_its_successor() {
 }
 
 #[test]
-fn worker_that_may_not_run_the_service_continues_no_backups() {
-    let mut cluster = cluster();
+fn worker_with_the_hostname_of_a_removed_node_continues_none_of_its_backups() {
+    let (mut cluster, old) = (cluster(), NodeId::from_bits(2));
     start(&mut cluster, 2, global("logger", "n2", &["logs"]));
-    cluster.disk(NodeId::from_bits(3)).get_or_create("logs");
-    record_as_saved(&mut cluster, "logs@n2");
-    assert_eq!(outline(&cluster.store), ["logs@n2 n2", "logs@n3 n3"]);
-    record_as_saved(&mut cluster, "logs@n3");
-    assert_eq!(outline(&cluster.store), ["logs@n2 n2"]);
+    assert_eq!(outline(&cluster.store), ["logs@n2@000000000000 n2"]);
+    record_as_saved(&mut cluster, "logs@n2@000000000000");
+    cluster.silence(old);
+    cluster.remove_node(old, true).unwrap();
+
+    let mut join = crate::testing::join_request(4);
+    (join.id, join.description.hostname) = (NodeId::from_bits(u128::MAX / 3), "n2".to_owned());
+    let new = cluster.join(join).unwrap();
+    cluster.update_node(new, |node| node.labels.extend([("n2".to_owned(), "yes".to_owned())])).unwrap();
+    cluster.run_for(MINUTE);
+    assert_eq!(outline(&cluster.store), [format!("logs@n2@{:.12} n2", new.to_string())]);
+    assert_eq!(cluster.store.saved_at("logs", Some(new)), None);
 }
 
 #[test]
@@ -416,7 +423,7 @@ fn changed_constraint_starts_no_task_before_its_copy_is_restored() {
     let mut spec = global("logger", "n2", &["logs"]);
     spec.task.placement.constraints.push("node.hostname==n2".parse().unwrap());
     let logger = start(&mut cluster, 2, spec);
-    let copy = Item::Volume { name: "logs".to_owned(), host: Some("n2".to_owned()) };
+    let copy = Item::Volume { name: "logs".to_owned(), host: Some("n2@000000000000".to_owned()) };
     rehearse(&mut cluster, &[snapshot(Item::State, 1), snapshot(copy, 1)], 1);
     fetch_items(&mut cluster, "");
     cluster.update_service(logger, |spec| spec.task.placement.constraints.clear()).unwrap();

@@ -166,7 +166,7 @@ pub enum Item {
     Volume {
         #[n(0)]
         name: String,
-        /// The hostname of the copy's node, if the volume has node scope.
+        /// The copy's node as `HOSTNAME@ID` with a shortened ID, if the volume has node scope.
         #[n(1)]
         host: Option<String>,
     },
@@ -217,7 +217,7 @@ impl Item {
         }
     }
 
-    /// Returns an image's reference, a volume's `NAME` or `NAME@HOST`, or an empty string for the state.
+    /// Returns an image's reference, a volume's `NAME` or `NAME@HOSTNAME@ID`, or an empty string for the state.
     pub fn name(&self) -> String {
         match self {
             Self::State => String::new(),

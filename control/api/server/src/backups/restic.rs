@@ -432,8 +432,8 @@ mod tests {
 
     #[test]
     fn only_complete_snapshots_of_mesh_count() {
-        let volume = Item::Volume { name: "db".to_owned(), host: Some("n1".to_owned()) };
-        assert_eq!(parse("mesh-a", "/volume-db@n1.tar", &[COMPLETE]), Some(volume));
+        let volume = Item::Volume { name: "db".to_owned(), host: Some("n1@7rav5ew31z34".to_owned()) };
+        assert_eq!(parse("mesh-a", "/volume-db@n1@7rav5ew31z34.tar", &[COMPLETE]), Some(volume));
         assert_eq!(
             parse("mesh-a", "/image-a%b:1.tar", &["image=a/b:1", COMPLETE]),
             Some(Item::Image("a/b:1".to_owned()))

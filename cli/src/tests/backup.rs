@@ -1,0 +1,29 @@
+//! Tests `meshctl backup restore`.
+
+use serde_json::{Value, json};
+
+use super::fake_daemon::FakeDaemon;
+
+/// Starts a daemon whose repository has a snapshot of each of the `volumes`.
+fn daemon(volumes: &[&str], restored: &Value) -> FakeDaemon {
+    let time = "2020-01-04T03:00:00Z";
+    let snapshot = |name: &&str| json!({"ClusterID": "c", "Time": time, "Kind": "volume", "Name": name});
+    FakeDaemon::new(&[
+        ("GET /swarm", 200, r#"{"ID":"c"}"#),
+        ("GET /mesh/v1/backups/snapshots", 200, &volumes.iter().map(snapshot).collect::<Value>().to_string()),
+        ("POST /mesh/v1/backups/volumes/data/restore", 200, &restored.to_string()),
+        ("GET /mesh/v1/volumes", 200, "{}"),
+    ])
+}
+
+#[tokio::test]
+async fn restore_refuses_a_hostname_that_two_nodes_have_had() {
+    let daemon = daemon(&["data@n1@aaaa", "data@n1@bbbb", "data@n10@cccc"], &json!({"Node": "n1"}));
+    let refusal = daemon.meshctl(&["backup", "restore", "data@n1"]).await;
+    assert!(refusal.ends_with("specify one of data@n1@aaaa, data@n1@bbbb\n"), "{refusal}");
+    for name in ["data@n1@aaaa", "data@n10"] {
+        let output = daemon.meshctl(&["backup", "restore", name]).await;
+        assert!(output.starts_with(&format!("Restoring volume {name}")), "{output}");
+        assert!(output.ends_with("Restored volume data on n1.\n"), "{output}");
+    }
+}
