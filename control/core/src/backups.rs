@@ -17,7 +17,7 @@ pub use self::snapshots::{Snapshot, expired};
 use crate::id::NodeId;
 use crate::label::{self, Labels, Parsed, ServiceValues, VolumeScope};
 use crate::object::{
-    BackupRun, BackupSettings, Backups, Item, PendingItem, Repository, RepositoryCheck, Trigger,
+    BackupRun, BackupSettings, Backups, Item, PendingItem, Repository, RepositoryCheck, StepError, Trigger,
 };
 use crate::orchestrate::timetable::time_after;
 use crate::refusal::Refusal;
@@ -62,7 +62,7 @@ pub fn next_step(store: &Store, now: Timestamp) -> Step {
     }
     let mut next = Backups::clone(backups);
     if next.running.is_some() {
-        next.record_error("the run was interrupted, because the leader has changed or restarted".to_owned());
+        next.record_error("the run was interrupted", "the leader has changed or restarted");
         next.end_run(now);
         return Step::Commit(put(store, next, now));
     }
@@ -248,9 +248,11 @@ impl Backups {
         }
     }
 
-    /// Records that a step of the run in progress has failed. The message can contain text from a worker.
-    pub fn record_error(&mut self, mut error: String) {
-        sanitize_text(&mut error, MESSAGE_MAX);
+    /// Records that a step of the run in progress has failed. The `reason` can contain text from a worker.
+    pub fn record_error(&mut self, summary: &str, reason: &str) {
+        let mut error = StepError { summary: summary.to_owned(), reason: reason.to_owned() };
+        sanitize_text(&mut error.summary, MESSAGE_MAX);
+        sanitize_text(&mut error.reason, MESSAGE_MAX);
         if let Some(run) = self.running.as_mut().filter(|run| run.errors.len() < ERRORS_MAX) {
             run.errors.push(error);
         }

@@ -34,7 +34,8 @@ use crate::user::Users;
 use crate::version::ClusterVersion;
 
 pub use backups::{
-    BackupRun, BackupSettings, Backups, Item, OriginalNode, PendingItem, Repository, RepositoryCheck, Trigger,
+    BackupRun, BackupSettings, Backups, Item, OriginalNode, PendingItem, Repository, RepositoryCheck,
+    StepError, Trigger,
 };
 pub use certificate::{
     AcmeAccount, Cause, Certificate, CertificateView, Failure, HttpsKeys, Issued, Issuer, Order, Resolution,

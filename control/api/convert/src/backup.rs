@@ -89,7 +89,7 @@ fn run(run: &object::BackupRun) -> BackupRun {
         volumes,
         images,
         added,
-        errors: run.errors.clone(),
+        errors: run.errors.iter().map(ToString::to_string).collect(),
     }
 }
 

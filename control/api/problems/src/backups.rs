@@ -47,18 +47,25 @@ pub fn managers_without_restic(Facts { store, reports, .. }: &Facts) -> Vec<Stri
 }
 
 fn failure(backups: &Backups, now: Timestamp) -> Option<Problem> {
-    let failed = backups.last_run.as_ref().filter(|run| !run.errors.is_empty());
-    let failed = failed.map(|run| {
-        format!("the backup of {} has failed: {}", time_text(run.started_at), run.errors.join("; "))
-    });
-    let overdue = || Some(format!("the backup of {} is overdue", time_text(backups.overdue_since(now)?)));
     let next = if backups.running.is_some() { "meshctl backup ls" } else { "meshctl backup run" };
-    Some(Problem::new(Kind::Backup, Warning, failed.or_else(overdue)?, next))
+    let problem = |cause: String| Problem::new(Kind::Backup, Warning, cause, next);
+    let Some(run) = backups.last_run.as_ref().filter(|run| !run.errors.is_empty()) else {
+        return Some(problem(format!("the backup of {} is overdue", time_text(backups.overdue_since(now)?))));
+    };
+    let (summaries, reasons): (Vec<_>, Vec<_>) =
+        run.errors.iter().map(|it| (it.summary.as_str(), it.reason.as_str())).unzip();
+    let cause = format!("the backup of {} has failed: {}", time_text(run.started_at), summaries.join("; "));
+    Some(Problem { detail: reasons.join("; "), ..problem(cause) })
 }
 
 fn pending(store: &Store, pending: &PendingItem) -> Problem {
     let item = &pending.item;
-    let (cause, next) = match (mesh_convert::backup::obstacle(store, pending), item.volume()) {
+    // restic's errors can name the repository.
+    let (obstacle, detail) = match &pending.failure {
+        Some((_, error)) => (Some("the last attempt has failed".to_owned()), error.clone()),
+        None => (mesh_convert::backup::obstacle(store, pending), String::new()),
+    };
+    let (cause, next) = match (obstacle, item.volume()) {
         (None, _) => ("is being restored from the backup".to_owned(), "meshctl status".to_owned()),
         (Some(reason), None) => (format!("is not restored yet: {reason}"), "meshctl backup ls".to_owned()),
         (Some(reason), Some(_)) => {
@@ -66,10 +73,11 @@ fn pending(store: &Store, pending: &PendingItem) -> Problem {
             (format!("is not restored: {reason}"), format!("meshctl backup restore {}{node}", item.name()))
         }
     };
-    match item.volume() {
+    let problem = match item.volume() {
         Some(name) => Problem::new(Kind::Restore, Warning, cause, next).of(SubjectKind::Volume.named(name)),
         None => Problem::new(Kind::Restore, Warning, format!("{item} {cause}"), next),
-    }
+    };
+    Problem { detail, ..problem }
 }
 
 fn enumerate(names: &BTreeSet<String>) -> Option<String> {

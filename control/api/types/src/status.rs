@@ -85,8 +85,8 @@ pub struct Problem {
     pub since: String,
     /// Describes what is wrong and why.
     pub cause: String,
-    /// The error of a container runtime or the output of a health check. It can quote confidential settings, so only
-    /// admins receive it.
+    /// The error of a container runtime or a backup, or the output of a health check. It can quote confidential settings,
+    /// so only admins receive it.
     #[serde(skip_serializing_if = "blank")]
     pub detail: String,
     /// The command to run next.

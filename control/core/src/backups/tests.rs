@@ -87,7 +87,7 @@ fn interrupted_run_is_recorded_and_repeated_once() {
     assert_eq!(begin(&mut cluster, due - MINUTE), None);
     assert_eq!(begin(&mut cluster, due), Some(Trigger::Schedule));
     assert_eq!(begin(&mut cluster, due + MINUTE), None);
-    assert!(stored(&cluster).last_run.unwrap().errors[0].contains("interrupted"));
+    assert!(stored(&cluster).last_run.unwrap().errors[0].summary.contains("interrupted"));
     assert_eq!(begin(&mut cluster, due + MINUTE + RETRY_DELAY), Some(Trigger::Retry));
     assert_eq!(begin(&mut cluster, due + MINUTE * 30), None);
     assert_eq!(begin(&mut cluster, due + DAY - MINUTE), None);

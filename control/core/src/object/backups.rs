@@ -136,9 +136,20 @@ pub struct BackupRun {
     /// Size in bytes of the data that the repository did not have yet, before compression.
     #[n(5)]
     pub added: u64,
-    /// A message for each step that has failed.
     #[n(6)]
-    pub errors: Vec<String>,
+    pub errors: Vec<StepError>,
+}
+
+/// A step of a run that has failed.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, thiserror::Error)]
+#[error("{summary}: {reason}")]
+pub struct StepError {
+    /// A message that names the step, such as `cannot save volume data`.
+    #[n(0)]
+    pub summary: String,
+    /// The error from restic or from a node. It can name the repository, so viewers must not receive it.
+    #[n(1)]
+    pub reason: String,
 }
 
 /// One verification of the repository.

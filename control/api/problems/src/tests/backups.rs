@@ -1,7 +1,7 @@
 //! Tests the problems of backups.
 
 use mesh_core::backups::{self, Step};
-use mesh_core::object::{BackupSettings, Backups, Item, Repository, Trigger};
+use mesh_core::object::{BackupSettings, Backups, Item, PendingItem, Repository, Trigger};
 
 use super::*;
 
@@ -24,7 +24,7 @@ fn missing_backup_is_advice_and_failed_backup_is_a_warning() {
     let set_up =
         backups::set_up(&cluster.store, Repository::default(), BackupSettings::default(), cluster.now);
     cluster.commit(&set_up.unwrap()).unwrap();
-    run(&mut cluster, |it| it.record_error("disk full".to_owned()));
+    run(&mut cluster, |it| it.record_error("cannot save volume data", "disk full"));
     assert_eq!(listed(&cluster), ["warning cluster backup", NO_BACKUP]);
     run(&mut cluster, |it| it.record_saved(&[Item::Volume { name: "data".to_owned(), host: None }], 0));
     assert_eq!(listed(&cluster), [""; 0]);
@@ -41,4 +41,27 @@ fn missing_backup_is_advice_and_failed_backup_is_a_warning() {
     let lost = list(&facts(&cluster)).remove(0);
     assert_eq!(lost.next, "meshctl backup restore data");
     assert!(lost.cause.contains("was last on n2; run `meshctl backup restore data`"), "{lost}");
+}
+
+#[test]
+fn error_of_restic_is_only_in_the_detail() {
+    let mut cluster = VirtualCluster::new(1, 1);
+    let set_up =
+        backups::set_up(&cluster.store, Repository::default(), BackupSettings::default(), cluster.now);
+    cluster.commit(&set_up.unwrap()).unwrap();
+    let (now, error) = (cluster.now, "cannot reach https://hunter2.example.com");
+    run(&mut cluster, |it| {
+        it.record_error("cannot use the repository", error);
+        it.pending.push(PendingItem {
+            item: Item::Image("app:1".to_owned()),
+            snapshot: String::new(),
+            saved_at: now,
+            failure: Some((now, error.to_owned())),
+            needs_namesake: false,
+        });
+    });
+    let problems = list(&facts(&cluster));
+    let all: Vec<_> = problems.iter().flat_map(Problem::with_consequences).collect();
+    assert_eq!(all.iter().filter(|it| it.detail == error).count(), 2, "{all:?}");
+    assert!(!all.iter().any(|it| it.cause.contains("hunter2")), "{all:?}");
 }

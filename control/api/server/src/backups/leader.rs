@@ -165,9 +165,9 @@ impl Runner<'_> {
         .await
     }
 
-    async fn record_error(&self, error: String) -> Result<(), ApiError> {
-        tracing::warn!(?error, "a step of the backup has failed");
-        self.record(|backups| backups.record_error(error.clone())).await
+    async fn record_error(&self, summary: &str, reason: &str) -> Result<(), ApiError> {
+        tracing::warn!(?summary, ?reason, "a step of the backup has failed");
+        self.record(|backups| backups.record_error(summary, reason)).await
     }
 
     /// Performs the run. Fails only if its progress cannot be stored.
@@ -199,7 +199,7 @@ impl Runner<'_> {
             Ok(added) => self.record(|backups| backups.record_saved(items, added)).await.map(|()| true),
             Err(error) => {
                 let names: Vec<_> = items.iter().map(Item::to_string).collect();
-                self.record_error(format!("cannot save {}: {error}", names.join(" and ")))
+                self.record_error(&format!("cannot save {}", names.join(" and ")), &error.to_string())
                     .await
                     .map(|()| false)
             }
@@ -213,7 +213,10 @@ impl Runner<'_> {
         loop {
             // No task is frozen for a repository that cannot be written.
             if !is_writable && let Err(error) = self.restic.test().await {
-                return self.record_error(error.to_string()).await.map(|()| false);
+                return self
+                    .record_error("cannot use the repository", &error.to_string())
+                    .await
+                    .map(|()| false);
             }
             let store = self.api.store().await?;
             let is_new = |it: &Capture| it.items.iter().any(|item| !attempted.contains(item));
@@ -264,12 +267,11 @@ impl Runner<'_> {
                     image_finder::find_loaded(&clients, users(&store, reference), &normalized).await
             {
                 // A restore would give the worker's image to all nodes, and nothing verifies a tag.
-                self.record_error(format!(
-                    "cannot save image {reference}: only the worker {} has it; load it on a manager, or push it to a \
-                     registry",
+                let reason = format!(
+                    "only the worker {} has it; load it on a manager, or push it to a registry",
                     store.hostname(node)
-                ))
-                .await?;
+                );
+                self.record_error(&format!("cannot save image {reference}"), &reason).await?;
             }
         }
         let progress = backups::configured(&self.api.store().await?)?.clone();
@@ -309,7 +311,7 @@ impl Runner<'_> {
             self.record(|backups| backups.last_check = Some(check.clone())).await?;
             if let Err(error) = result {
                 return self
-                    .record_error(format!("the check of the repository has not passed: {error}"))
+                    .record_error("the check of the repository has not passed", &error.to_string())
                     .await;
             }
         }
@@ -319,7 +321,7 @@ impl Runner<'_> {
         };
         match delete.await {
             Ok(()) => Ok(()),
-            Err(error) => self.record_error(format!("cannot delete old backups: {error}")).await,
+            Err(error) => self.record_error("cannot delete old backups", &error.to_string()).await,
         }
     }
 }
