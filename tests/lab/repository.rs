@@ -426,10 +426,14 @@ fn newer_copy_of_a_returned_node_outlasts_a_move_back() {
     let lab = Lab::up("moveback", 2);
     let desk = Desk::with_directory(&lab);
     start_database(&desk, "");
-    desk.on(1, "meshctl backup run; meshctl node update --availability active n1").ok();
+    desk.on(2, "meshctl image import root.tar localhost:1/idle:1").ok();
+    lab.must("service create -d --name idle --replicas 0 --no-resolve-image localhost:1/idle:1 sh");
+    desk.refuses(1, "meshctl backup run", "idle:1: only the worker n2 has it");
+    lab.must("node update --availability active n1");
     fs::write(in_volume(&lab, "note").unwrap(), "newer").unwrap();
     lab.fault(&["crash", "n2"]);
     lab.wait_node_status(2, "down");
+    desk.refuses(1, "meshctl backup run", "idle:1: neither a reachable node nor its registry has it");
     desk.on(1, "meshctl backup restore --force --node n1 data").ok();
     lab.fault(&["start", "n2"]);
     lab.wait("the stale copy", || lab.must("volume ls --cluster").contains("stale").then_some(()));

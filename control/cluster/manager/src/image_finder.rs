@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 use mesh_core::id::NodeId;
+use mesh_core::object::NodeState;
 use mesh_core::spec::Role;
 use mesh_core::store::Store;
 use mesh_rpc::proto::{Done, ImageDescription, ImageReference, LocatedImage, LocatedImages, StoredImage};
@@ -113,22 +114,61 @@ pub async fn locate(clients: &NodeClients, store: &Store, references: Vec<String
     located
 }
 
-/// Returns one of the `workers` that has an image with the tag `reference`, unless one of them has pulled that tag.
-pub async fn find_loaded(
-    clients: &NodeClients,
-    workers: impl IntoIterator<Item = NodeId>,
-    reference: &str,
-) -> Option<NodeId> {
-    let mut loaded = None;
-    for node in workers {
-        let Ok((.., stored)) = list(clients, node, Role::Worker).await else { continue };
-        match stored.iter().find(|image| image.tags.iter().any(|tag| tag == reference)) {
-            Some(image) if image.registry_digests.is_empty() => loaded = Some(node),
-            Some(_) => return None,
-            None => {}
+/// The images of all nodes.
+#[derive(Debug, Default)]
+pub struct Inventory {
+    lists: Vec<(NodeId, Role, Vec<StoredImage>)>,
+    /// The nodes that are down or did not respond.
+    silent: Vec<NodeId>,
+}
+
+/// The place from which a cluster gets an image.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ImageSource {
+    /// A node has pulled the image, or no node has it.
+    Registry,
+    /// The image was built or loaded, and these nodes can supply it.
+    Nodes(Vec<NodeId>),
+    /// The image is a tag that was loaded on this worker. No manager has it, and nothing verifies a worker's tag.
+    WorkerTag(NodeId),
+    /// This node may have the image, and none of the nodes that responded has it.
+    Silent(NodeId),
+}
+
+impl Inventory {
+    /// Queries all nodes that are up.
+    pub async fn read(clients: &NodeClients, store: &Store) -> Self {
+        let up = store.nodes().filter(|node| !node.status.state.is_down_or_left());
+        let queries: Vec<_> = up.map(|node| list(clients, node.id, node.spec.role)).collect();
+        let results: Vec<_> = stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await;
+        let lists: Vec<_> = results.into_iter().flatten().collect();
+        let members = store.nodes().filter(|node| node.status.state != NodeState::Disconnected);
+        let silent = members.map(|node| node.id).filter(|id| lists.iter().all(|it| it.0 != *id)).collect();
+        Self { lists, silent }
+    }
+
+    /// Returns the source of the image with the normalized name `reference`.
+    pub fn source(&self, reference: &str) -> ImageSource {
+        let mut located = LocatedImage { reference: reference.to_owned(), ..LocatedImage::default() };
+        let (mut loaded, mut is_pulled) = (None, false);
+        for (node, role, stored) in &self.lists {
+            add_copies(std::slice::from_mut(&mut located), *node, *role, stored);
+            match stored.iter().find(|image| image.tags.iter().any(|tag| tag == reference)) {
+                Some(image) if image.registry_digests.is_empty() => loaded = Some(*node),
+                Some(_) => is_pulled = true,
+                None => {}
+            }
+        }
+        match (loaded, self.silent.first()) {
+            _ if !located.is_from_registry && !located.node_ids.is_empty() => {
+                ImageSource::Nodes(located.node_ids.iter().filter_map(|id| id.parse().ok()).collect())
+            }
+            _ if located.is_from_registry || is_pulled => ImageSource::Registry,
+            (Some(node), _) => ImageSource::WorkerTag(node),
+            (None, Some(node)) => ImageSource::Silent(*node),
+            (None, None) => ImageSource::Registry,
         }
     }
-    loaded
 }
 
 async fn list(
@@ -175,6 +215,34 @@ fn add_copies(located: &mut [LocatedImage], node: NodeId, role: Role, stored: &[
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn inventory_names_the_worker_that_has_or_may_have_an_image() {
+        let [manager, worker, down] = [1, 2, 3].map(NodeId::from_bits);
+        let image = |tag: &str, digests: &[&str]| StoredImage {
+            id: tag.replace(":1", "-id"),
+            size: 1,
+            tags: vec![tag.to_owned()],
+            registry_digests: digests.iter().map(|it| (*it).to_owned()).collect(),
+        };
+        let lists = vec![
+            (manager, Role::Manager, vec![image("built:1", &[])]),
+            (worker, Role::Worker, vec![image("loaded:1", &[]), image("pulled:1", &["manifest"])]),
+        ];
+        let inventory = Inventory { lists, silent: vec![down] };
+        for (reference, expected) in [
+            ("built:1", ImageSource::Nodes(vec![manager])),
+            ("loaded:1@loaded-id", ImageSource::Nodes(vec![worker])),
+            ("loaded:1", ImageSource::WorkerTag(worker)),
+            ("pulled:1", ImageSource::Registry),
+            ("pulled:1@manifest", ImageSource::Registry),
+            ("other:1", ImageSource::Silent(down)),
+            ("other:1@other-id", ImageSource::Silent(down)),
+        ] {
+            assert_eq!(inventory.source(reference), expected, "{reference}");
+        }
+        assert_eq!(Inventory::default().source("other:1"), ImageSource::Registry);
+    }
 
     #[test]
     fn image_is_from_registry_unless_it_is_pinned_by_id_or_was_loaded() {

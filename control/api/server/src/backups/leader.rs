@@ -10,11 +10,12 @@ use mesh_core::backups::{self, Capture, Step, captures, expired, image_reference
 use mesh_core::id::NodeId;
 use mesh_core::object::{BackupRun, Backups, Item, PendingItem, RepositoryCheck};
 use mesh_core::store::{Store, Transaction};
-use mesh_manager::image_finder;
+use mesh_manager::image_finder::{ImageSource, Inventory};
 use mesh_manager::node_clients::RESPONSE_TIMEOUT;
 use mesh_rpc::clock::now;
 use mesh_rpc::proto::{SaveImageRequest, VolumeInfo, VolumeMessage, VolumeRequest};
 use mesh_runtime::images::normalize;
+use mesh_runtime::images::registries::Login;
 use mesh_runtime::images::transfer::Receiver;
 use mesh_runtime::native::is_built_in;
 use tokio::time::{sleep, timeout};
@@ -26,6 +27,7 @@ use super::restore::fetch;
 use crate::admin::backup::blocking;
 use crate::cluster::audit::as_leader;
 use crate::cluster::change::commit;
+use crate::docker::registries::query_registry;
 use crate::docker::volumes::cluster::restore_onto;
 use crate::error::{ApiError, conflict};
 
@@ -252,27 +254,30 @@ impl Runner<'_> {
         let references = image_references(&store).into_iter().filter(|it| !is_built_in(it));
         let wanted: Vec<_> = references.filter_map(|it| Some((it, normalize(it).ok()?))).collect();
         let clients = self.api.docker.cluster.node_clients().ok_or(ApiError::NotManager)?;
-        let located =
-            image_finder::locate(&clients, &store, wanted.iter().map(|it| it.1.clone()).collect()).await;
+        let inventory = Inventory::read(&clients, &store).await;
         for (reference, normalized) in wanted {
-            let found = located.images.iter().find(|it| it.reference == normalized);
-            // An image that no node has can only come from a registry.
-            if found.map_or(located.is_incomplete, |it| !it.is_from_registry) {
-                let (item, nodes) =
-                    (Item::Image(reference.to_owned()), found.iter().flat_map(|it| &it.node_ids));
-                let write = self.write_image(&store, &item, nodes.filter_map(|it| it.parse().ok()).collect());
-                self.save(std::slice::from_ref(&item), false, write).await?;
-            } else if found.is_none()
-                && let Some(node) =
-                    image_finder::find_loaded(&clients, users(&store, reference), &normalized).await
-            {
-                // A restore would give the worker's image to all nodes, and nothing verifies a tag.
-                let reason = format!(
+            let item = Item::Image(reference.to_owned());
+            let reason = match inventory.source(&normalized) {
+                ImageSource::Nodes(nodes) => {
+                    self.save(std::slice::from_ref(&item), false, self.write_image(&store, &item, nodes))
+                        .await?;
+                    continue;
+                }
+                // A restore would give the worker's image to all nodes.
+                ImageSource::WorkerTag(node) => format!(
                     "only the worker {} has it; load it on a manager, or push it to a registry",
                     store.hostname(node)
-                );
-                self.record_error(&format!("cannot save image {reference}"), &reason).await?;
-            }
+                ),
+                ImageSource::Silent(node) if !is_in_registry(&store, reference, &normalized).await => {
+                    format!(
+                        "neither a reachable node nor its registry has it; bring back node {}, which may have it, or remove \
+                     that node",
+                        store.hostname(node)
+                    )
+                }
+                ImageSource::Silent(_) | ImageSource::Registry => continue,
+            };
+            self.record_error(&format!("cannot save {item}"), &reason).await?;
         }
         let progress = backups::configured(&self.api.store().await?)?.clone();
         let is_partial_run = progress.running.as_ref().is_none_or(|run| !run.errors.is_empty());
@@ -292,7 +297,7 @@ impl Runner<'_> {
         nodes: Vec<NodeId>,
     ) -> Result<Vec<Written>, ApiError> {
         let node = nodes.into_iter().max_by_key(|id| store.node(*id).is_some_and(|it| it.manager.is_some()));
-        let node = node.ok_or_else(|| conflict("a node that may have it did not respond".to_owned()))?;
+        let node = node.ok_or_else(|| conflict("no node has it".to_owned()))?;
         let request = SaveImageRequest { reference: item.name(), known_layers: Vec::new() };
         let pieces =
             self.api.docker.cluster.node_client(store, node, ITEM_TIMEOUT)?.save_image(request).await?;
@@ -326,10 +331,14 @@ impl Runner<'_> {
     }
 }
 
-/// Returns the nodes whose tasks run or have run the image `reference`.
-fn users(store: &Store, reference: &str) -> BTreeSet<NodeId> {
-    let tasks = store.tasks().filter(|it| it.spec.container.image == reference);
-    tasks.filter_map(|task| task.node).collect()
+/// Returns whether a registry confirms that it has the image `reference`. Uses the login of a service with that image.
+async fn is_in_registry(store: &Store, reference: &str, normalized: &str) -> bool {
+    let login = store
+        .services()
+        .flat_map(|it| [&it.spec].into_iter().chain(it.previous_spec.as_deref()))
+        .filter(|spec| spec.task.container.image == reference)
+        .find_map(|spec| Login::from_json(spec.registry_login.expose()).ok().flatten());
+    query_registry(normalized, login).await.is_ok()
 }
 
 /// Returns the data of the next archive in `messages`. Yields an error unless the archive's end marker arrives.
