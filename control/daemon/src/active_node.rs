@@ -30,7 +30,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::address_follower::AddressFollower;
-use crate::backups::LocalBackups;
+use crate::backups::{LocalBackups, ScheduleState};
 use crate::certificate_renewer::{CertificateRenewer, system_clock};
 use crate::config::Config;
 use crate::error::DaemonError;
@@ -69,8 +69,7 @@ pub struct ActiveNode {
     session: watch::Receiver<SessionState>,
     /// The RPC channel to the current manager, or `None` between sessions.
     pub(crate) manager_channel: watch::Receiver<Option<tonic::transport::Channel>>,
-    /// The error of the last scheduled backup, if it failed.
-    pub(crate) backup_failure: watch::Receiver<Option<String>>,
+    pub(crate) backup_state: watch::Receiver<ScheduleState>,
     /// The images of which this manager cannot keep a spare copy.
     pub(crate) image_shortfalls: watch::Receiver<Vec<Shortfall>>,
     running: Mutex<Option<Running>>,
@@ -140,7 +139,7 @@ impl ActiveNode {
             raft: mesh_raft::raft_node::RaftParameters::default(),
         };
         let backups = LocalBackups { policy: config.backups.clone(), node: membership.node };
-        let (lifecycle, backup_failure) = start_manager(context, manager, backups).await?;
+        let (lifecycle, backup_state) = start_manager(context, manager, backups).await?;
         let ((agent, inbox), (to_manager, manager_channel)) = (channel(), watch::channel(None));
         let (to_images, image_channel) = watch::channel(None);
         let (keeper, image_shortfalls) = ImageKeeper::new(config, state, &membership, image_channel);
@@ -206,7 +205,7 @@ impl ActiveNode {
                     agent,
                     session: session_state,
                     manager_channel,
-                    backup_failure,
+                    backup_state,
                     image_shortfalls,
                     running: Mutex::new(Some(running)),
                 })
@@ -368,18 +367,18 @@ pub async fn clear(config: &Config, dataplane: Option<Arc<Dataplane>>) {
     }
 }
 
-/// Starts the manager component and its scheduled backups. The receiver has the error of the last backup.
+/// Starts the manager component and its scheduled backups. The receiver has the state of those backups.
 async fn start_manager(
     context: NodeContext,
     manager: ManagerStart,
     backups: LocalBackups,
-) -> Result<(ManagerLifecycle, watch::Receiver<Option<String>>), DaemonError> {
+) -> Result<(ManagerLifecycle, watch::Receiver<ScheduleState>), DaemonError> {
     // Read the unlock key before starting the manager, which replaces the key if this node has missed a rotation.
     let backup_key = context.keys.unlock_key();
     let lifecycle = ManagerLifecycle::open(context, manager).await?;
-    let (report_failure, backup_failure) = watch::channel(None);
-    essential::spawn("scheduled backups", backups.run(lifecycle.phase(), backup_key, report_failure));
-    Ok((lifecycle, backup_failure))
+    let (report_state, backup_state) = watch::channel(ScheduleState::default());
+    essential::spawn("scheduled backups", backups.run(lifecycle.phase(), backup_key, report_state));
+    Ok((lifecycle, backup_state))
 }
 
 /// Waits for in-flight requests to drop their references to the dataplane, then returns it. Returns `None` after

@@ -8,7 +8,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
@@ -36,6 +36,9 @@ const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 /// Delay before the store is read again while the cluster has no quorum.
 const READ_RETRY: Duration = Duration::from_secs(2);
 
+/// Time after which a scheduled backup that has been neither written nor failed is overdue.
+const OVERDUE_AFTER: Duration = Duration::from_mins(10);
+
 /// Maximum size of a backup file, in bytes. It allows for the largest snapshot plus 4 KiB for the file header.
 const FILE_MAX: u64 = SNAPSHOT_MAX as u64 + 4096;
 
@@ -55,6 +58,29 @@ impl BackupKind {
             Self::Scheduled => "scheduled-",
             Self::Upgrade => "upgrade-",
         }
+    }
+}
+
+/// The state of this node's scheduled backups.
+#[derive(Debug, Clone, Default)]
+pub struct ScheduleState {
+    /// The error of the latest attempt.
+    error: Option<String>,
+    /// The time at which the newest backup is one interval old, or `None` if this node writes no backups.
+    due_at: Option<Instant>,
+}
+
+impl ScheduleState {
+    /// Describes a failed or overdue backup. An attempt can hang without failing, as on a network file system.
+    pub fn problem(&self, now: Instant) -> Option<String> {
+        if let Some(error) = &self.error {
+            return Some(format!("scheduled backup failed: {error}"));
+        }
+        let delay = now.checked_duration_since(self.due_at?).filter(|delay| *delay >= OVERDUE_AFTER)?;
+        Some(format!(
+            "scheduled backup has been overdue for {} minutes, because the backup directory or the leader does not respond",
+            delay.as_secs() / 60
+        ))
     }
 }
 
@@ -82,24 +108,23 @@ impl LocalBackups {
     }
 
     /// Writes scheduled backups whenever this node is an active manager. `key` is the key that encrypts the existing
-    /// backups, if known. Publishes the error of the latest attempt, if any, on `failure`. Returns when the manager's
-    /// supervisor has stopped.
+    /// backups, if known. Publishes its progress on `state`. Returns when the manager's supervisor has stopped.
     pub async fn run(
         self,
         mut phase: watch::Receiver<ManagerPhase>,
         key: Option<SecretString>,
-        failure: watch::Sender<Option<String>>,
+        state: watch::Sender<ScheduleState>,
     ) {
         let mut keys = Vec::from_iter(key);
         loop {
-            failure.send_replace(None);
+            state.send_replace(ScheduleState::default());
             let raft = match &*phase.borrow_and_update() {
                 ManagerPhase::Active(manager) => Some(manager.raft.clone()),
                 _ => None,
             };
             if let Some(raft) = raft {
                 tokio::select! {
-                    () = self.follow(&raft, &mut keys, &failure) => {}
+                    () = self.follow(&raft, &mut keys, &state) => {}
                     changed = phase.changed() => if changed.is_ok() { continue },
                 }
             }
@@ -111,20 +136,22 @@ impl LocalBackups {
 
     /// Writes backups on schedule, and re-encrypts existing backups when the cluster's unlock key changes. Returns when
     /// Raft stops.
-    async fn follow(
-        &self,
-        raft: &Raft,
-        keys: &mut Vec<SecretString>,
-        failure: &watch::Sender<Option<String>>,
-    ) {
+    async fn follow(&self, raft: &Raft, keys: &mut Vec<SecretString>, state: &watch::Sender<ScheduleState>) {
         let mut changes = raft.watch_changes(|change| matches!(change, Change::Cluster(_)));
+        state.send_replace(ScheduleState {
+            error: None,
+            due_at: self.policy.interval.map(|_| Instant::now()),
+        });
         loop {
             // Use a linearizable read. Otherwise a manager that is cut off from the quorum would replace its history of
             // backups with copies of the same outdated state.
             let delay = match raft.read().await {
                 Ok(store) => {
                     let result = self.update(store, keys).await;
-                    failure.send_replace(result.as_ref().err().map(ToString::to_string));
+                    state.send_replace(ScheduleState {
+                        error: result.as_ref().err().map(ToString::to_string),
+                        due_at: result.as_ref().ok().and_then(|delay| Instant::now().checked_add(*delay)),
+                    });
                     result.unwrap_or_else(|error| {
                         tracing::error!(%error, "scheduled backup failed; retrying");
                         CHECK_INTERVAL
@@ -297,6 +324,16 @@ mod tests {
         assert_eq!(times(&own, BackupKind::Scheduled), [hour(6), hour(8)]);
         assert_eq!(times(&own, BackupKind::Upgrade), [hour(1)]);
         assert_eq!(times(&other, BackupKind::Scheduled), [hour(0)]);
+    }
+
+    #[test]
+    fn backup_that_hangs_becomes_overdue() {
+        let now = Instant::now();
+        let state = ScheduleState { error: None, due_at: Some(now + Duration::from_hours(1)) };
+        let after = |minutes| state.problem(now + Duration::from_mins(minutes));
+        assert_eq!([after(0), after(69)], [None, None]);
+        assert!(after(75).unwrap().contains("overdue for 15 minutes"));
+        assert_eq!(ScheduleState::default().problem(now + Duration::from_hours(99)), None);
     }
 
     #[test]

@@ -4,7 +4,7 @@
 mod ipv6;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mesh_agent::helpers::encryption::Sessions;
 use mesh_agent::helpers::request_proxy::bypass_advice;
@@ -66,9 +66,8 @@ impl Daemon {
             Ok(advice) => advice.map(|cause| Problem::new(Kind::RequestProxy, Advice, cause, READ_LOG)),
             Err(cause) => Some(Problem::new(Kind::RequestProxy, Warning, cause, READ_LOG)),
         });
-        let backup_failure = member.backup_failure.borrow().clone();
-        let backup_failure = backup_failure.map(|error| format!("scheduled backup failed: {error}"));
-        problems.extend(backup_failure.map(|cause| Problem::new(Kind::Backup, Warning, cause, READ_LOG)));
+        let backup = member.backup_state.borrow().problem(Instant::now());
+        problems.extend(backup.map(|cause| Problem::new(Kind::Backup, Warning, cause, READ_LOG)));
         for Shortfall { is_critical, message, next } in member.image_shortfalls.borrow().iter().cloned() {
             let severity = if is_critical { Warning } else { Advice };
             problems.push(Problem::new(Kind::Image, severity, message, next));
