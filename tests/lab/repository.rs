@@ -154,7 +154,7 @@ fn volume_and_cluster_are_restored_from_repository() {
     desk.refuses(1, "meshctl backup restore data", "add --force");
     assert_eq!(note(&lab), "newer");
     assert!(desk.on(1, "meshctl backup restore --force data").ok().contains(" ago (backup 20"));
-    assert_eq!(note(&lab), "saved");
+    assert_eq!(fs::read_to_string(in_volume(&lab, "note").unwrap()).unwrap(), "saved");
     assert!(lab.must("volume ls --cluster").contains("STALE SINCE"));
 
     // The original is still running.

@@ -105,7 +105,8 @@ fn move_back_up_and_restore(lab: &Lab) {
     assert_refused(lab, &format!("volume restore --force data {cut}"), "truncated");
     assert_eq!(fs::read_to_string(data_file(lab)).unwrap(), "two");
     lab.must(&format!("volume restore --force data {archive}"));
-    lab.wait("the restored data", || fs::read_to_string(data_file(lab)).ok().filter(|text| text == "one"));
+    assert_eq!(lab.running("web").len(), 1, "the restore should wait for the service");
+    assert_eq!(fs::read_to_string(data_file(lab)).unwrap(), "one");
 
     // Check that a recreated service returns to its volume on n3. Put other tasks on n3, so that the scheduler would
     // otherwise prefer n2.

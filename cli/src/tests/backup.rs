@@ -27,3 +27,13 @@ async fn restore_refuses_a_hostname_that_two_nodes_have_had() {
         assert!(output.ends_with("Restored volume data on n1.\n"), "{output}");
     }
 }
+
+#[tokio::test]
+async fn restore_reports_a_service_that_does_not_return() {
+    let daemon = daemon(&["data"], &json!({"Node": "n1", "Services": ["db"]}));
+    daemon.add("GET /services/db", 200, r#"{"ID":"s1","Spec":{"Name":"db"}}"#);
+    let failed = json!({"State": "Failed", "Message": "task db.1 has failed", "Error": "non-zero exit (1)"});
+    daemon.add("GET /mesh/v1/services/s1/rollout", 200, &format!("{failed}\n"));
+    let output = daemon.meshctl(&["backup", "restore", "data"]).await;
+    assert!(output.ends_with("task db.1 has failed: non-zero exit (1)\n"), "{output}");
+}

@@ -10,6 +10,8 @@ use mesh_api::mesh::{ClusterVolume, ClusterVolumes, VolumeMoveStatus, VolumeRest
 use mesh_api::percent_encode;
 
 use crate::client::Client;
+use crate::commands::service::flags::WaitFlags;
+use crate::commands::service::wait::{ServiceChange, wait_for_services};
 use crate::error::CliError;
 use crate::http::upload::Source;
 use crate::output::Output;
@@ -193,10 +195,10 @@ pub async fn restore(args: &RestoreArgs, client: &Client, output: &mut Output) -
     report_restore(&args.volume, restored, client, output).await
 }
 
-/// Prints the effects of the restore of `volume`.
+/// Prints the effects of the restore of `volume`, and waits for its services. Fails if one of them does not run again.
 pub async fn report_restore(
     volume: &str,
-    VolumeRestored { node, stopped, restarted, previous, lacks_digest }: VolumeRestored,
+    VolumeRestored { node, stopped, restarted, previous, lacks_digest, services, warnings }: VolumeRestored,
     client: &Client,
     output: &mut Output,
 ) -> Result<(), CliError> {
@@ -228,7 +230,16 @@ pub async fn report_restore(
             });
         }
     }
-    Ok(output.line(&format!("Restored volume {volume} on {node}."))?)
+    output.line(&format!("Restored volume {volume} on {node}."))?;
+    for warning in warnings {
+        output.note(&format!("warning: {warning}"));
+    }
+    let mut found = Vec::new();
+    for name in &services {
+        found.push(client.service(name).await?);
+    }
+    let changes: Vec<_> = found.iter().map(|it| ServiceChange::of(it, &it.spec.name)).collect();
+    wait_for_services(&changes, WaitFlags::default(), client, output).await
 }
 
 #[cfg(test)]

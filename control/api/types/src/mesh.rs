@@ -270,6 +270,10 @@ pub struct VolumeRestored {
     pub previous: String,
     /// Whether the archive had no digest, so that its contents could not be verified.
     pub lacks_digest: bool,
+    /// The names of the services that now start with the restored contents. A client can follow their `Rollout`.
+    pub services: Vec<String>,
+    /// A message for each other service of the volume, which cannot start until a user acts.
+    pub warnings: Vec<String>,
 }
 
 /// The body of a request for a backup.

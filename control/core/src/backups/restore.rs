@@ -3,6 +3,7 @@
 //! [`prepare`] edits the state from the backup, which [`restore_cluster`](crate::command::restore_cluster) then starts
 //! like any other backup. The state lists the images and volumes to fetch, and the restored cluster's leader fetches them.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,9 @@ use super::snapshots::newest;
 use super::{Snapshot, Step, captures, check_not_restoring, configured, image_references, put};
 use crate::id::{Entropy, NodeId, VolumeId};
 use crate::label::{self, Labels};
-use crate::object::{Backups, Item, Node, NodeState, OriginalNode, PendingItem, Repository, Stamp, Volume};
+use crate::object::{
+    Backups, Item, Node, NodeState, OriginalNode, PendingItem, Repository, Service, Stamp, Task, Volume,
+};
 use crate::refusal::Refusal;
 use crate::spec::{Availability, Role};
 use crate::store::{Change, Delta, Store, Transaction, VolumeObstacle, Write};
@@ -263,6 +266,32 @@ pub fn check_single(store: &Store, name: &str) -> Result<(), Refusal> {
          service scale {service}=0`, restore the volumes that belong together from one backup, and scale it up again"
     );
     Err(Refusal::BackupConflict { reason })
+}
+
+/// Returns whether a task still serves from another copy of the cluster volume `name` than the one on `node`.
+pub fn serves_elsewhere(store: &Store, name: &str, node: NodeId) -> bool {
+    let mut tasks = store.volume_tasks(name).filter(|_| store.cluster_volume(name).is_some());
+    tasks.any(|it| it.node != Some(node) && it.accepts_connections() && store.down_node(it).is_none())
+}
+
+/// Returns the services that are meant to run with the volume `name` after its restore on `node`. Omits jobs. A service
+/// that cannot run until a user acts, as on another lost volume, is paired with one of its waiting tasks.
+pub fn dependents<'a>(store: &'a Store, name: &str, node: NodeId) -> Vec<(&'a Service, Option<&'a Task>)> {
+    let is_held =
+        store.backups().is_some_and(|it| it.held_nodes.contains_key(&node) && !it.pending.is_empty());
+    let is_blocked = |task: &Task| {
+        is_held
+            || store.task_obstacle(task).is_some_and(|(_, obstacle)| obstacle.name().is_some())
+            || store.waits_for_node_recovery(task)
+            || store.possible_twin_node(task).is_some()
+    };
+    let has_one_copy = store.cluster_volume(name).is_some();
+    let tasks = store.volume_tasks(name).filter(|it| it.should_run());
+    let tasks = tasks.filter(|it| has_one_copy || it.node.is_none_or(|own| own == node));
+    let services = tasks.filter_map(|it| store.service(it.service)).filter(|it| !it.spec.mode.is_job());
+    let services: BTreeMap<_, _> = services.map(|it| (it.id, &**it)).collect();
+    let waiting = |id| store.service_tasks(id).map(|it| &**it).find(|it| it.may_run() && is_blocked(it));
+    services.into_iter().map(|(id, service)| (service, waiting(id))).collect()
 }
 
 /// Builds the transaction that records the result of restoring `item`. A volume without a host stands for an archive of

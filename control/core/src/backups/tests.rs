@@ -446,3 +446,26 @@ fn removal_in_an_earlier_rehearsal_does_not_give_up_a_volume() {
     fetch_items(&mut cluster, "");
     assert_eq!(cluster.running(db), 0);
 }
+
+#[test]
+fn service_is_awaited_only_after_its_last_lost_volume_is_restored() {
+    let (mut cluster, [old, new]) = (cluster(), [2, 3].map(NodeId::from_bits));
+    let db = start(&mut cluster, 2, with_volumes("db", "n2", &["data", "wal"]));
+    assert!(restore::serves_elsewhere(&cluster.store, "data", new));
+    cluster.update_node(new, |node| node.labels.extend([("n2".to_owned(), "yes".to_owned())])).unwrap();
+    cluster.silence(old);
+    cluster.run_for(MINUTE);
+    assert!(!restore::serves_elsewhere(&cluster.store, "data", new));
+    for (name, is_blocked) in [("data", true), ("wal", false)] {
+        cluster.disk(new).get_or_create(name);
+        let recorded =
+            record_volume(&cluster.store, name, new, |_| true, cluster.now, &mut Seeded(name.len() as u64));
+        cluster.commit(&recorded).unwrap();
+        let dependents = restore::dependents(&cluster.store, name, new);
+        let found: Vec<_> =
+            dependents.iter().map(|(service, waiting)| (service.id, waiting.is_some())).collect();
+        assert_eq!(found, [(db, is_blocked)], "{name}");
+        cluster.run_for(MINUTE);
+        assert_eq!(cluster.running_on(new).is_empty(), is_blocked, "{name}");
+    }
+}

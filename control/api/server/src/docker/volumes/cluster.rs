@@ -11,6 +11,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mesh_api::mesh::{ClusterVolume, ClusterVolumes, VolumeMoveStatus, VolumeRestored};
+use mesh_convert::task::error_text;
 use mesh_convert::time_text;
 use mesh_core::backups::restore;
 use mesh_core::command::{Refusal, move_volume, record_volume, revive_tasks, share_volume, use_volume};
@@ -23,7 +24,7 @@ use mesh_rpc::clock::now;
 use mesh_rpc::proto::{Done, RestoredVolume, VolumeInfo, VolumeMessage, VolumeRequest};
 use mesh_runtime::images::transfer::{Receiver, channel};
 use mesh_runtime::volume::STALE_LABEL;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use super::node::archive_messages;
@@ -35,6 +36,11 @@ use crate::http::extract::{Params, Path};
 
 /// Timeout for listing the volumes of one node.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time for which a restore waits for the leader to stop the tasks on the volume's previous node, and the interval of its
+/// checks.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(30);
+const SWITCH_POLL: Duration = Duration::from_millis(50);
 
 /// The volumes that the nodes have reported.
 #[derive(Default)]
@@ -413,5 +419,25 @@ pub async fn restore_onto(
         commit(replicated.as_ref(), |store, entropy| Ok(revive_tasks(store, node, &stopped, now(), entropy)))
             .await?
     };
-    Ok(VolumeRestored { node: store.hostname(node), stopped, restarted, previous, lacks_digest })
+    // A client would take a task that still serves the old data for the end of the rollout.
+    let deadline = Instant::now() + SWITCH_TIMEOUT;
+    while restore::serves_elsewhere(&replicated.store(), name, node) && Instant::now() < deadline {
+        sleep(SWITCH_POLL).await;
+    }
+    let (store, mut services, mut warnings) = (replicated.store(), Vec::new(), Vec::new());
+    for (service, waiting) in restore::dependents(&store, name, node) {
+        match waiting.map(|task| (task.slot_name(), error_text(task, &store))) {
+            None => services.push(service.spec.name.to_string()),
+            Some((task, reason)) => warnings.push(format!("task {task} cannot start yet: {reason}")),
+        }
+    }
+    Ok(VolumeRestored {
+        node: store.hostname(node),
+        stopped,
+        restarted,
+        previous,
+        lacks_digest,
+        services,
+        warnings,
+    })
 }
