@@ -26,6 +26,9 @@ use crate::{pax_records, with_path};
 
 const XATTR_PREFIX: &str = "SCHILY.xattr.";
 
+/// The characters that GNU tar escapes in the name of an extended attribute, because `=` ends the key of a PAX record.
+const ESCAPES: [(&str, &str); 2] = [("%", "%25"), ("=", "%3D")];
+
 /// Size in bytes to which tar pads the data of a file.
 const TAR_BLOCK: u64 = 512;
 
@@ -70,13 +73,7 @@ fn append(archive: &mut Builder<impl Write>, entry: &Entry, file: Option<&File>)
     header.set_uid(entry.owner.0.into());
     header.set_gid(entry.owner.1.into());
     header.set_mtime(u64::try_from(entry.modified.0).unwrap_or(0));
-    let mut records = Vec::new();
-    for (name, value) in &entry.xattrs {
-        let name = str::from_utf8(name).ok().filter(|name| !name.contains('='));
-        let name = name.ok_or_else(|| invalid("tar cannot store the name of an extended attribute"))?;
-        records.push((format!("{XATTR_PREFIX}{name}"), value));
-    }
-    archive.append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))?;
+    append_xattrs(archive, entry)?;
     // Do not prefix paths with `./`. The tar crate would keep the prefix only on long paths, and that mismatch makes
     // GNU tar set a directory's modification time before it has extracted all of the directory's files.
     let path = if entry.path.is_empty() { Path::new(".") } else { as_path(&entry.path) };
@@ -92,6 +89,38 @@ fn append(archive: &mut Builder<impl Write>, entry: &Entry, file: Option<&File>)
         _ => {}
     }
     archive.append_data(&mut header, path, io::empty())
+}
+
+/// Writes the PAX header with the extended attributes of `entry`. The tar crate cannot write names that are not UTF-8.
+fn append_xattrs(archive: &mut Builder<impl Write>, entry: &Entry) -> io::Result<()> {
+    let mut records = Vec::new();
+    for (name, value) in &entry.xattrs {
+        let name = substitute(name, ESCAPES);
+        let rest = [" ".as_bytes(), XATTR_PREFIX.as_bytes(), &name, b"=", value.as_slice(), b"\n"].concat();
+        // The length of a record includes its own digits.
+        let with_digits_of = |length: usize| rest.len() + length.to_string().len();
+        records.extend(with_digits_of(with_digits_of(rest.len())).to_string().bytes().chain(rest));
+    }
+    if records.is_empty() {
+        return Ok(());
+    }
+    let mut header = Header::new_ustar();
+    header.set_entry_type(EntryType::XHeader);
+    header.set_size(records.len() as u64);
+    header.set_cksum();
+    archive.append(&header, records.as_slice())
+}
+
+/// Returns `name` with the first text of each of the `pairs` replaced by the second. A replacement is not scanned again.
+fn substitute(mut name: &[u8], pairs: [(&str, &str); 2]) -> Vec<u8> {
+    let mut result = Vec::new();
+    while !name.is_empty() {
+        let found = pairs.iter().find(|(from, _)| name.starts_with(from.as_bytes()));
+        let (length, text) = found.map_or((1, &name[..1]), |(from, to)| (from.len(), to.as_bytes()));
+        result.extend_from_slice(text);
+        name = &name[length..];
+    }
+    result
 }
 
 fn append_file(
@@ -231,7 +260,8 @@ fn read_xattrs(headers: &[u8]) -> io::Result<Vec<(ByteVec, ByteVec)>> {
             return Err(invalid("PAX sparse files are not supported; create the archive without --sparse"));
         }
         let name = key.strip_prefix(XATTR_PREFIX.as_bytes());
-        xattrs.extend(name.map(|name| (name.to_vec().into(), value.to_vec().into())));
+        let name = name.map(|name| substitute(name, ESCAPES.map(|(plain, escaped)| (escaped, plain))));
+        xattrs.extend(name.map(|name| (name.into(), value.to_vec().into())));
     }
     Ok(xattrs)
 }

@@ -40,6 +40,7 @@ fn sample() -> TempDir {
         let value = b"\0\xff\n13 path=../x\n14 linkpath=x\n9 size=1\n8 uid=1\nvalue";
         lsetxattr(dir.path().join(path), name, value, XattrFlags::empty()).unwrap();
     }
+    lsetxattr(dir.path().join("nothing"), c"user.a=b%3D%\xff", b"c=d", XattrFlags::empty()).unwrap();
     dir
 }
 
