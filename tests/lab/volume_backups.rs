@@ -153,6 +153,13 @@ fn frozen_task_stays_healthy_and_thaws_when_client_or_daemon_fails() {
         }
         assert!(!backup.wait().unwrap().success(), "{signal}");
     }
+    let has_snapshot = || {
+        let mut entries = fs::read_dir(lab.disk(1).join("native/volumes/data")).unwrap();
+        entries.any(|it| it.unwrap().file_name().to_string_lossy().starts_with("_snapshot-"))
+    };
+    assert!(has_snapshot());
+    lab.fault(&["start", "n1"]);
+    lab.wait("the snapshot to be deleted", || (!has_snapshot()).then_some(()));
 }
 
 #[test]

@@ -1,10 +1,11 @@
 //! Keeps the report of this node's volumes current. The session sends it to the leader with the node's description.
-//! Also removes the anonymous volumes of old tasks.
+//! Also removes the anonymous volumes of old tasks, and the files of interrupted backups and restores.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_runtime::volume::anonymous::{Histories, Pruner};
+use mesh_runtime::volume::transfer::remove_leftovers;
 use mesh_runtime::volume::{Volumes, report};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -27,7 +28,11 @@ pub async fn run(
     stop: CancellationToken,
 ) {
     let scan = async {
-        tokio::join!(keep_reporting(&describer, &*volumes), keep_pruning(&agent, &*volumes));
+        tokio::join!(
+            keep_reporting(&describer, &*volumes),
+            keep_pruning(&agent, &*volumes),
+            clean_up(&*volumes)
+        );
     };
     stop.run_until_cancelled(scan).await;
     describer.volumes.send_replace(None);
@@ -43,6 +48,21 @@ async fn keep_reporting(describer: &Describer, volumes: &dyn Volumes) {
             describer.volumes.send_if_modified(|old| old.replace(new.clone()) != Some(new));
         }
         let _elapsed = timeout(delay, describer.volumes_changed.notified()).await;
+    }
+}
+
+/// Deletes the files that the previous meshd left next to the volumes, as soon as the volumes can be listed.
+async fn clean_up(volumes: &dyn Volumes) {
+    let listed = loop {
+        match volumes.list().await {
+            Ok(listed) => break listed,
+            Err(_) => sleep(RETRY_DELAY).await,
+        }
+    };
+    for volume in listed {
+        if let Err(error) = remove_leftovers(volume).await {
+            tracing::warn!(%error, "cannot delete the files of an interrupted backup or restore");
+        }
     }
 }
 

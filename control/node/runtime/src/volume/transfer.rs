@@ -18,7 +18,7 @@ use mesh_core::id::TaskId;
 use mesh_core::object::Stamp;
 use mesh_core::spec::Labels;
 
-pub use self::backup::backup;
+pub use self::backup::{backup, remove_leftovers};
 use self::passes::Pass;
 pub use self::restore::Restored;
 use self::space::Space;

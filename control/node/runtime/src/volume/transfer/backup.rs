@@ -11,13 +11,15 @@ use mesh_core::object::CopyState;
 use tokio::runtime::Handle;
 
 use super::NamedVolume;
+use super::restore::STAGING;
 use super::space::{MarginWatch, Space};
+use crate::blocking::blocking;
 use crate::error::RuntimeError;
 use crate::files::{create_private_dir, random_id, remove_dir_all};
 use crate::freezer::{Freeze, Freezer};
 use crate::images::transfer::Sender;
 use crate::task::RunState;
-use crate::volume::disk_usage;
+use crate::volume::{Volume, disk_usage};
 
 /// Prefix of the names of snapshot directories, which lie next to the volume's data directory.
 const SNAPSHOT_PREFIX: &str = "_snapshot-";
@@ -67,6 +69,20 @@ fn remove_abandoned_snapshots(data: &Path) {
             remove_snapshot(&entry.path());
         }
     }
+}
+
+/// Deletes the snapshots and the partly restored contents that a killed daemon left next to `volume`.
+pub async fn remove_leftovers(volume: Volume) -> Result<(), RuntimeError> {
+    if !volume.spec.is_plain() {
+        return Ok(());
+    }
+    let lock = NamedVolume::lock(&volume).await?;
+    blocking(move || {
+        let _lock = lock;
+        remove_abandoned_snapshots(&volume.mountpoint);
+        remove_dir_all(&volume.mountpoint.with_file_name(STAGING))
+    })
+    .await
 }
 
 /// A volume whose backup is in progress.
@@ -204,5 +220,29 @@ impl NamedVolume {
             running.extend(pid.map(|pid| (container, (pid, task.map(|task| task.launch.id)))));
         }
         Ok(running)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::time::Timestamp;
+
+    use super::*;
+    use crate::volume::VolumeSpec;
+
+    #[tokio::test]
+    async fn leftovers_are_removed_but_not_a_snapshot_in_use() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = ["_data", "_snapshot-old", STAGING].map(|name| dir.path().join(name));
+        for path in &paths {
+            fs::create_dir_all(path.join("files")).unwrap();
+        }
+        let (mountpoint, in_use) = (paths[0].clone(), SnapshotDir::create(&paths[0]).unwrap());
+        let (spec, created_at) = (VolumeSpec::default(), Timestamp::ZERO);
+        remove_leftovers(Volume { spec, created_at, mountpoint, users: Vec::new(), stamp: None })
+            .await
+            .unwrap();
+        assert_eq!(paths.map(|path| path.exists()), [true, false, false]);
+        assert!(in_use.data().exists());
     }
 }

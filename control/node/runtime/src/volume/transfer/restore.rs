@@ -16,6 +16,10 @@ use crate::images::transfer::Receiver;
 use crate::volume::marks::Mark;
 use crate::volume::{Volume, VolumeSpec};
 
+/// Name of the directory into which an archive is extracted. It lies next to the volume's data directory, and never holds
+/// the old contents.
+pub(super) const STAGING: &str = "_restore";
+
 /// The outcome of a restore.
 #[derive(Debug, Default)]
 pub struct Restored {
@@ -42,7 +46,7 @@ impl NamedVolume {
         let existed = self.find().await?.is_some();
         let volume = self.get_or_create(labels).await?;
         self.check_replaceable(overwrite).await?;
-        let (_lock, staging) = (Self::lock(&volume).await?, volume.mountpoint.with_file_name("_restore"));
+        let (_lock, staging) = (Self::lock(&volume).await?, volume.mountpoint.with_file_name(STAGING));
         let replaced = self.replace(archive, &staging, &volume, overwrite).await;
         let stopped = match replaced {
             Ok(restored) => self.stop_users(&volume, restored).await,
