@@ -157,8 +157,7 @@ const HOSTS: &str =
 /// Returns the JSON of a task on node n2 that mounts the local volume `volume`.
 fn with_volume(name: &str, service: &str, volume: &str) -> String {
     format!(
-        r#"{{"ID":"t1","Name":"{name}.t1","ServiceID":"{service}","NodeID":"n2id","Slot":1,"Spec":{{"ContainerSpec":{{"Mounts":
-        [{{"Type":"volume","Source":"{volume}","Target":"/data"}},{{"Type":"tmpfs","Target":"/tmp"}}]}}}}}}"#
+        r#"{{"ID":"t1","Name":"{name}.t1","ServiceID":"{service}","NodeID":"n2id","Slot":1,"LocalVolumes":["{volume}"]}}"#
     )
 }
 
@@ -166,15 +165,11 @@ fn with_volume(name: &str, service: &str, volume: &str) -> String {
 async fn drain_lists_volumes_that_will_move() {
     let before = node("worker", false, "ready")
         .replace(r#""ID":"n2id","#, r#""ID":"n2id","Description":{"Hostname":"n2"},"#);
-    let nfs = with_volume("shop_files.1", "s1", "shared").replace(
-        r#""/data""#,
-        r#""/data","VolumeOptions":{"DriverConfig":{"Name":"local","Options":{"type":"nfs"}}}"#,
-    );
     let tasks = [
         with_volume("shop_redis.1", "s1", "shop_data"),
         with_volume("shop_cache.1", "s2", "shop_cache"),
         with_volume("shop_agent.n2id", "s1", "shop_logs"),
-        nfs,
+        with_volume("shop_web.1", "s1", "cache-{{.Node.ID}}"),
     ];
     let services = r#"[{"ID":"s1","Spec":{"Name":"shop_redis"}},
         {"ID":"s2","Spec":{"Name":"shop_cache","Labels":{"mesh.move-without-data":"on"}}}]"#;
@@ -195,7 +190,8 @@ async fn drain_lists_volumes_that_will_move() {
     );
     assert_eq!(
         daemon.meshctl(&["node", "update", "--availability", "drain", "n2"]).await,
-        "task shop_redis.1 stays on n2 until volume shop_data has been copied; see `meshctl service ps`\npinned\nn2\n"
+        "task shop_redis.1 stays on n2 until volume shop_data has been copied; see `meshctl service ps`\n\
+         task shop_web.1 leaves a volume on n2, because its name depends on the node or the task\npinned\nn2\n"
     );
     assert_eq!(daemon.meshctl(&["node", "update", "--availability", "pause", "n2"]).await, "n2\n");
 }

@@ -44,6 +44,11 @@ pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Res
     let before = client.node(&id).await.map_err(|error| error.or_no_such("node", &args.node))?;
     let describe = |task: &str, volume: &str| {
         let hostname = &before.description.hostname;
+        if volume.contains("{{") {
+            return format!(
+                "task {task} leaves a volume on {hostname}, because its name depends on the node or the task"
+            );
+        }
         format!(
             "task {task} stays on {hostname} until volume {volume} has been copied; see `meshctl service ps`"
         )

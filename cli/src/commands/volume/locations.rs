@@ -13,11 +13,6 @@ use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
 
-fn volumes(task: &Task) -> impl Iterator<Item = &str> {
-    let mounts = task.spec.container_spec.iter().flat_map(|container| &container.mounts);
-    mounts.filter_map(|mount| mount.node_volume())
-}
-
 async fn tasks(mut filters: Filters, client: &Client) -> Result<Vec<Task>, CliError> {
     filters.add("desired-state", "running");
     client.tasks(&filters).await
@@ -36,7 +31,7 @@ pub async fn volume_notes(
     let mut filters = Filters::default();
     filters.add("node", &node.id);
     let mut tasks = tasks(filters, client).await?;
-    tasks.retain(|task| volumes(task).next().is_some() && task.slot_name() != task.node_id);
+    tasks.retain(|task| !task.local_volumes.is_empty() && task.slot_name() != task.node_id);
     if tasks.is_empty() {
         return Ok(Vec::new());
     }
@@ -50,7 +45,7 @@ pub async fn volume_notes(
     let mut lines = BTreeSet::new();
     for task in tasks.iter().filter(|task| !may_move_without_data(task)) {
         let name = short_task_name(&task.name);
-        lines.extend(volumes(task).map(|volume| describe(name, volume)));
+        lines.extend(task.local_volumes.iter().map(|volume| describe(name, volume)));
     }
     Ok(lines.into_iter().collect())
 }
@@ -61,7 +56,7 @@ pub async fn print_locations(names: &[String], client: &Client, output: &mut Out
     let own = client.info().await?.swarm.node_id;
     let mut nodes: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for task in tasks(Filters::default(), client).await? {
-        for name in names.iter().filter(|name| volumes(&task).any(|volume| volume == *name)) {
+        for name in names.iter().filter(|name| task.local_volumes.contains(name)) {
             nodes.entry(name).or_default().insert(task.node_id.clone());
         }
     }

@@ -38,6 +38,7 @@ pub fn show(task: &Task, store: &Store) -> WireTask {
         assigned_generic_resources: generic::show(&task.generic),
         networks_attachments: task.visible_endpoints().filter_map(attachment).collect(),
         job_iteration: task.job_iteration.map(|index| Version { index }),
+        local_volumes: task.volumes.clone(),
     }
 }
 
@@ -204,6 +205,15 @@ mod tests {
         let shown = show(&run, &store);
         assert_eq!((shown.slot, shown.job_iteration), (0, Some(Version { index: 7 })));
         assert!(shown.name.starts_with("web.1."), "{}", shown.name);
+    }
+
+    #[test]
+    fn task_shows_the_expanded_names_of_its_volumes() {
+        let (mut cluster, mut spec) = (VirtualCluster::new(1, 1), service_spec("db", 1));
+        spec.task.container.options.mounts = vec![volume("data-{{.Task.Slot}}")];
+        let service = cluster.create_service(spec).unwrap();
+        cluster.run_for(Duration::from_secs(10));
+        assert_eq!(show(&cluster.live(service)[0], &cluster.store).local_volumes, ["data-1"]);
     }
 
     #[test]

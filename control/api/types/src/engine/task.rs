@@ -44,6 +44,10 @@ pub struct Task {
     /// Identifies the execution of a job service that created this task. `None` if the service is not a job.
     #[serde(skip_serializing_if = "blank")]
     pub job_iteration: Option<Version>,
+    /// The names of the task's named local volumes. A template in a name is expanded, unless it depends on the task's ID
+    /// or node. Docker does not have this field.
+    #[serde(skip_serializing_if = "blank")]
+    pub local_volumes: Vec<String>,
 }
 
 impl Task {

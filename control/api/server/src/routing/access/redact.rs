@@ -52,7 +52,7 @@ const PUBLIC_KEYS: &[&str] = &[
     "SandboxKey",
     // Mounts.
     "Source", "Target", "Destination", "Mountpoint", "Binds", "Mode", "Propagation", "Consistency", "Subpath", "UID",
-    "GID",
+    "GID", "LocalVolumes",
     // Process settings.
     "User", "Groups", "GroupAdd", "Dir", "WorkingDir", "StopSignal", "Isolation", "Runtime", "CapabilityAdd",
     "CapabilityDrop", "CapAdd", "CapDrop",
