@@ -7,11 +7,11 @@ use mesh_api::status::{Problem, ProblemKind as Kind, Subject, SubjectKind};
 use mesh_core::route::Scheme;
 use mesh_core::spec::ServiceMode;
 use mesh_core::store::Store;
-use mesh_traffic::{Edge, EdgeReport, History, MINUTE_SECS, Party};
+use mesh_traffic::{Counts, Edge, EdgeReport, HISTORY_SECS, History, MINUTE_SECS, Party};
 use serde::{Deserialize, Serialize};
 
 use crate::finding::Finding;
-use crate::{Facts, nodes};
+use crate::{Facts, nodes, replicas};
 
 /// Lengths of the two shorter periods, in seconds. With the minute, they show whether the failures continue.
 const RECENT_SECS: u64 = 10;
@@ -26,6 +26,8 @@ const EXAMPLE_IPV6_CLIENT: &str = "2001:db8::7";
 const FAILURES_MIN: u64 = 3;
 /// An edge is failing if at least one in this many attempts fails.
 const FAILING_ONE_IN: u64 = 20;
+/// Minimum number of minutes with failures since the last success of an edge with little traffic.
+const FAILED_MINUTES_MIN: u32 = 3;
 
 /// The attempts on one edge, as one node has counted them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +41,17 @@ pub struct EdgeOutcomes {
     pub half: Outcomes,
     /// The attempts of the last 10 seconds.
     pub recent: Outcomes,
+    /// The minutes of the last hour that had attempts. They are known only if the target is a service.
+    pub hour: Minutes,
+}
+
+/// Sets of minutes. Bit 0 stands for the current minute, bit 1 for the previous one, and so on.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Minutes {
+    pub succeeded: u64,
+    /// The minutes in which the target has refused a connection, or has failed a valid request. Scanners and one-way
+    /// protocols get no response from a working server either, so those attempts do not count.
+    pub failed: u64,
 }
 
 /// Numbers of requests, or of connection attempts if the protocol is not HTTP.
@@ -52,23 +65,43 @@ pub struct Outcomes {
     pub denied: u64,
 }
 
-/// Returns the outcomes of each edge in `history` that had traffic in the minute before `now`, in Unix seconds.
+/// Returns the outcomes of each edge in `history` that had traffic in the minute before `now`, in Unix seconds. For
+/// the edges to services, traffic in the last hour is enough.
 pub fn outcomes(history: &History, now: u64) -> Vec<EdgeOutcomes> {
-    let period = |seconds| history.report(now, Some(seconds), |_| true).edges.into_iter();
-    let [recent, half]: [BTreeMap<_, _>; 2] = [RECENT_SECS, HALF_SECS]
-        .map(|seconds| period(seconds).map(|it| (it.edge.clone(), Outcomes::of(&it))).collect());
-    let outcomes = |report: EdgeReport| EdgeOutcomes {
-        minute: Outcomes::of(&report),
-        half: half.get(&report.edge).copied().unwrap_or_default(),
-        recent: recent.get(&report.edge).copied().unwrap_or_default(),
-        is_http: report.is_http,
-        edge: report.edge,
+    let [recent, half, minute]: [BTreeMap<_, _>; 3] = [RECENT_SECS, HALF_SECS, MINUTE_SECS].map(|seconds| {
+        let reports = history.report(now, Some(seconds), |_| true).edges.into_iter();
+        reports.map(|it| (it.edge.clone(), Outcomes::of(&it.edge, &it.counts, it.is_http))).collect()
+    });
+    let outcomes = |EdgeReport { edge, is_http, .. }| EdgeOutcomes {
+        minute: minute.get(&edge).copied().unwrap_or_default(),
+        half: half.get(&edge).copied().unwrap_or_default(),
+        recent: recent.get(&edge).copied().unwrap_or_default(),
+        hour: edge.target.service().map(|_| Minutes::of(history, now, &edge)).unwrap_or_default(),
+        is_http,
+        edge,
     };
-    period(MINUTE_SECS).map(outcomes).collect()
+    let is_wanted = |edge: &Edge| edge.target.service().is_some() || minute.contains_key(edge);
+    history.report(now, Some(HISTORY_SECS), is_wanted).edges.into_iter().map(outcomes).collect()
+}
+
+impl Minutes {
+    fn of(history: &History, now: u64, edge: &Edge) -> Self {
+        let mut minutes = Self::default();
+        for ((start, is_http), counts) in history.minutes(now, |it| it == edge) {
+            let (age, outcomes) =
+                (now.saturating_sub(start) / MINUTE_SECS, Outcomes::of(edge, &counts, is_http));
+            let has_failed = outcomes.server_errors > 0
+                || outcomes.refused > 0
+                || (counts.proxied > 0 && counts.aborted > 0);
+            minutes.succeeded |= u64::from(outcomes.succeeded > 0) << age;
+            minutes.failed |= u64::from(has_failed) << age;
+        }
+        minutes
+    }
 }
 
 impl Outcomes {
-    fn of(EdgeReport { edge, counts, is_http, .. }: &EdgeReport) -> Self {
+    fn of(edge: &Edge, counts: &Counts, is_http: bool) -> Self {
         let [responses @ .., server_errors] = counts.responses;
         let responses = responses.into_iter().fold(0, u64::saturating_add);
         // Anyone on the internet can be denied, or leave a handshake unfinished.
@@ -77,7 +110,7 @@ impl Outcomes {
         let abandoned = if responses == 0 { counts.abandoned } else { 0 };
         let given_up = counts.aborted.saturating_add(abandoned);
         Self {
-            succeeded: if *is_http { responses } else { counts.opened.saturating_sub(given_up) },
+            succeeded: if is_http { responses } else { counts.opened.saturating_sub(given_up) },
             server_errors,
             refused: counts.refused,
             unanswered: own(counts.unanswered).saturating_add(given_up),
@@ -112,6 +145,33 @@ impl EdgeOutcomes {
         let is_sparse = self.recent.total() < FAILING_ONE_IN;
         failed(self.minute) >= FAILURES_MIN
             && (is_frequent(self.recent) || (is_sparse && is_spread && is_frequent(self.minute)))
+    }
+
+    /// Returns a finding if the attempts have failed in several minutes, and none has succeeded since. A change of
+    /// either service may have repaired the edge, so earlier failures do not count.
+    fn broken(&self, facts: &Facts) -> Option<Finding> {
+        let (Edge { caller, target, port, .. }, store) = (&self.edge, &facts.store);
+        let changed_at = |party: &Party| {
+            let service = store.service_by_name(party.service()?)?;
+            let serving = store.service_tasks(service.id).filter(|task| replicas::serves(store, task));
+            Some(serving.filter_map(|task| task.running_at).max()?.max(service.meta.updated_at))
+        };
+        let changed_at = changed_at(target)?.max(changed_at(caller).unwrap_or_default());
+        let unchanged = facts.now.since(changed_at).as_secs().min(HISTORY_SECS) / MINUTE_SECS;
+        let failed =
+            self.hour.failed & ((1 << unchanged.min(self.hour.succeeded.trailing_zeros().into())) - 1);
+        (failed.count_ones() >= FAILED_MINUTES_MIN).then(|| {
+            let minutes = failed.ilog2() + 1;
+            let cause =
+                format!("all attempts from {caller} to port {port} failed in the last {minutes} minutes");
+            let next = if self.is_http {
+                format!("meshctl service logs --tail 50 {target}")
+            } else {
+                self.next_command(facts)
+            };
+            let problem = Problem::new(Kind::RequestsFailing, Warning, cause, next);
+            Finding::cause(problem.of(SubjectKind::Service.named(target)))
+        })
     }
 
     /// Returns the service whose limit of findings the edge counts towards: its caller, or else its target.
@@ -236,6 +296,8 @@ fn merged(facts: &Facts) -> Vec<EdgeOutcomes> {
                 sum.minute.add(part.minute);
                 sum.half.add(part.half);
                 sum.recent.add(part.recent);
+                sum.hour.succeeded |= part.hour.succeeded;
+                sum.hour.failed |= part.hour.failed;
             };
             edges.entry(&part.edge).and_modify(add).or_insert_with(|| part.clone());
         }
@@ -283,6 +345,7 @@ pub(crate) fn find(facts: &Facts, findings: &mut Vec<Finding>) {
         let is_listed = |failed| *count < CALLER_EDGES_MAX && it.is_failing(failed);
         let denied = is_listed(|it| it.denied).then(|| it.denied(facts));
         let failing = is_listed(Outcomes::failed).then(|| it.failing(facts));
+        let failing = failing.or_else(|| it.broken(facts).filter(|_| *count < CALLER_EDGES_MAX));
         let found: Vec<_> = denied.into_iter().chain(failing).collect();
         *count += found.len();
         let [caller, target] =

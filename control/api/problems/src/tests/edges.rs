@@ -1,7 +1,7 @@
-use mesh_traffic::{Edge, Party};
+use mesh_traffic::{Counts, Edge, History, Party, Sample};
 
 use super::*;
-use crate::edges::Outcomes;
+use crate::edges::{Minutes, Outcomes, outcomes};
 
 /// Returns the list for the services `web`, `app` and `db`, of which the last has no task if `is_db_down`. Each edge has
 /// a caller, a target, and its outcomes in the last minute and recently. An edge without outcomes is not HTTP.
@@ -24,6 +24,7 @@ fn with_edges(is_db_down: bool, edges: &[(&str, &str, Outcomes, Outcomes)]) -> V
             minute,
             half: recent,
             recent,
+            hour: Minutes::default(),
         });
     }
     outline(&list(&facts))
@@ -95,7 +96,8 @@ fn reported_by_n2(host: &str, edges: impl Iterator<Item = (u16, [Outcomes; 3])>)
     let mut facts = facts(&cluster);
     report(&mut facts, 2).edges.extend(edges.map(|(port, [minute, half, recent])| {
         let (caller, target) = (Party::Service("web".to_owned()), Party::External("a.test".to_owned()));
-        EdgeOutcomes { edge: Edge { caller, target, port, udp: false }, is_http: true, minute, half, recent }
+        let edge = Edge { caller, target, port, udp: false };
+        EdgeOutcomes { edge, is_http: true, minute, half, recent, hour: Minutes::default() }
     }));
     list(&facts)
 }
@@ -111,4 +113,50 @@ fn sparse_failures_count_only_if_they_are_spread() {
 fn edges_are_bounded_and_need_a_local_task() {
     let scan = || (1..5000).map(|port| (port, [errors(9, 0); 3]));
     assert_eq!(["n2", "n1"].map(|host| reported_by_n2(host, scan()).len()), [5, 0]);
+}
+
+/// Returns the list after the route of `web` has had one request every five minutes, through n1 and n2 in turn. `x` is
+/// a 5xx response, `o` a success, and `a` an abandoned request. `change` updates the service afterwards.
+fn after_rare_requests(requests: &str, change: fn(&mut ServiceSpec)) -> Vec<String> {
+    let mut cluster = VirtualCluster::new(2, 1);
+    let id = start(&mut cluster, service_spec("web", 1));
+    let edge = Edge {
+        caller: Party::route("a.test"),
+        target: Party::Service("web".to_owned()),
+        port: 80,
+        udp: false,
+    };
+    let unix = |cluster: &VirtualCluster| Duration::from_nanos(cluster.now.0).as_secs();
+    let mut histories = [History::new(0), History::new(0)];
+    for (index, request) in requests.chars().enumerate() {
+        cluster.run_for(seconds(300));
+        let [error, success, abandoned] = ['x', 'o', 'a'].map(|it| u64::from(it == request));
+        let counts =
+            Counts { responses: [0, success, 0, 0, error], abandoned, proxied: 1, ..Counts::default() };
+        histories[index % 2]
+            .record(unix(&cluster), Sample { edge: edge.clone(), version: 1, client: 0, counts });
+    }
+    let mut spec = service_spec("web", 1);
+    change(&mut spec);
+    if spec != service_spec("web", 1) {
+        cluster.update_service(id, change).unwrap();
+    }
+    cluster.run_for(seconds(120));
+    let mut facts = facts(&cluster);
+    for (number, history) in [1, 2].into_iter().zip(&histories) {
+        report(&mut facts, number).edges = outcomes(history, unix(&cluster));
+    }
+    outline(&list(&facts))
+}
+
+#[test]
+fn rare_requests_fail_only_if_none_succeeds() {
+    assert_eq!(after_rare_requests("oxxx", |_| {}), ["warning service web requests-failing"]);
+    for requests in ["xxoxx", "xxxo", "aaaa"] {
+        assert_eq!(after_rare_requests(requests, |_| {}), [""; 0], "{requests}");
+    }
+    assert_eq!(
+        after_rare_requests("xxx", |spec| spec.task.container.env.push("FIXED=1".to_owned())),
+        [""; 0]
+    );
 }
