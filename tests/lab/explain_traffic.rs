@@ -1,7 +1,7 @@
 //! Compares the verdicts of `meshctl explain` with real connections.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Write};
 use std::net::{SocketAddrV4, TcpStream, UdpSocket};
 use std::thread;
 use std::time::Duration;
@@ -288,8 +288,10 @@ fn explain_covers_idle_jobs_listen_queues_and_firewalls() {
     lab.must("service create -d --name alone --schedule manual mesh/whoami:1");
     expect(&lab, "report db:80", 1, &["not checked path", "--allow-from-add /report:80 db"]);
     lab.must("service update --allow-from-add /report:80 db");
-    expect(&lab, "report db:80", 0, &["has the rule /report:80", "ok listener"]);
+    expect(&lab, "report db:80", 0, &["has the rule /report:80", "ok response", "ok listener"]);
     expect(&lab, "alone db:80", 1, &["alone shares no network with db"]);
+    start(&lab, "plain", 1, "--no-healthcheck");
+    expect(&lab, "app plain:80", 0, &["not checked response"]);
 
     lab.must("service update --allow-from-rm app db");
     assert!(inside(&lab, &app, || TcpStream::connect((addresses("db")[0], 80))).is_err());
@@ -307,6 +309,9 @@ fn explain_covers_idle_jobs_listen_queues_and_firewalls() {
     expect(&lab, "app db:82", 1, &["FAILED listener", "its listen queue is full"]);
     listener.listen(100).unwrap();
     expect(&lab, "app db:82", 0, &["note listener", "its listen queues have overflowed"]);
+    let mut hung = inside(&lab, &app, connect).unwrap();
+    hung.write_all(b"hello").unwrap();
+    lab.wait("the hang to be noted", || lab.must("explain app db:82").contains("db may hang").then_some(()));
 
     expect(&lab, "http://db.test/", 0, &["ok firewall another node connects to n1:80, n2:80"]);
     set_firewall(&lab, "n1", "tcp dport 80");

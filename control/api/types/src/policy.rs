@@ -46,9 +46,9 @@ pub struct PolicyRule {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ConnectionCheck {
-    /// The name of the check: `dns`, `network`, `backends`, `path`, `policy`, `listener` or `history`. A URL also has
-    /// `gateway`, `firewall`, `route` and `certificate`. `hold` replaces a failed check while the connection would wait
-    /// for a task.
+    /// The name of the check: `dns`, `network`, `backends`, `path`, `policy`, `response`, `listener` or `history`. A URL
+    /// also has `gateway`, `firewall`, `route` and `certificate`. `hold` replaces a failed check while the connection
+    /// would wait for a task.
     pub check: String,
     /// The outcome of the check.
     pub status: CheckStatus,

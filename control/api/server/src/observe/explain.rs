@@ -7,6 +7,7 @@
 mod backends;
 mod history;
 mod overlap;
+mod response;
 mod source;
 mod target;
 mod url;
@@ -17,6 +18,7 @@ use std::time::Duration;
 
 use axum::Json as JsonResponse;
 use axum::extract::State;
+use axum::http::HeaderMap;
 use mesh_api::human::host_port;
 use mesh_api::mesh::DnsLookup;
 use mesh_api::policy::{CheckStatus, ConnectionCheck};
@@ -36,6 +38,7 @@ use crate::cluster::ClusterApi;
 use crate::cluster::nodes::{NodeError, query};
 use crate::error::ApiError;
 use crate::http::extract::Params;
+use crate::http::owner::Owner;
 
 /// Maximum number of addresses and of backends that are checked.
 const BACKENDS_MAX: usize = 32;
@@ -53,14 +56,23 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 ///   the port is a published port. The target can also be the URL of a route. The source is then an IP address, or empty.
 pub async fn explain(
     State(api): State<ClusterApi>,
+    headers: HeaderMap,
     params: Params,
 ) -> Result<JsonResponse<Vec<ConnectionCheck>>, ApiError> {
     let url = Some(params.text("target")).filter(|target| target.contains("://"));
     let (host, port) = if url.is_some() { Default::default() } else { target::parse(params.text("target"))? };
     let store = api.cluster.manager()?.read().await?;
     let leader = api.cluster.info().node.ok_or(ApiError::NotManager)?;
-    let mut explainer =
-        Explainer { api: &api, store: &store, leader, host, port, path: None, checks: Vec::new() };
+    let mut explainer = Explainer {
+        api: &api,
+        owner: Owner::of(&headers),
+        store: &store,
+        leader,
+        host,
+        port,
+        path: None,
+        checks: Vec::new(),
+    };
     let source = params.text("source");
     let result = match source.parse() {
         _ if let Some(url) = url => explainer.follow_url(source, url).await,
@@ -119,6 +131,7 @@ impl From<ApiError> for Stop {
 
 struct Explainer<'a> {
     api: &'a ClusterApi,
+    owner: Owner,
     store: &'a Store,
     leader: NodeId,
     host: &'a str,

@@ -159,6 +159,25 @@ pub(crate) async fn map(
     Ok(JsonResponse(ServiceMap { tasks, methods, skews, ..map }))
 }
 
+/// Returns the traffic of the last minute from all callers to `port` of `service`, on the nodes that respond.
+pub(super) async fn to_port(
+    api: &ClusterApi,
+    owner: &Owner,
+    store: &Store,
+    service: &str,
+    (port, udp): (u16, bool),
+) -> Counts {
+    let query = Query::Edges { window: Some(MINUTE_SECS), services: Some([service.to_owned()].into()) };
+    let (responses, _) = gather(api, owner, store, &query).await;
+    let mut sum = Counts::default();
+    for EdgeReport { edge, counts, .. } in responses.iter().flat_map(|(_, node)| &node.report.edges) {
+        if (edge.target.service(), edge.port, edge.udp) == (Some(service), port, udp) {
+            sum.add(counts);
+        }
+    }
+    sum
+}
+
 /// Adds up the nodes' requests by service and method. Beyond [`METHODS_MAX`], a service's rarest methods are combined.
 fn merge_methods<'a>(reports: impl Iterator<Item = &'a EdgeReport>) -> Vec<MethodTraffic> {
     let mut services = BTreeMap::<_, BTreeMap<_, Counts>>::new();

@@ -11,7 +11,7 @@ use mesh_api::mesh::{PathRoute, PeerPath};
 use mesh_api::policy::{CheckStatus, ConnectionCheck};
 use mesh_core::id::NetworkId;
 use mesh_core::label::{ATTACHMENT, TRANSLATE_IPV6};
-use mesh_core::object::{Task, TaskEndpoint};
+use mesh_core::object::{Health, Task, TaskEndpoint};
 use mesh_core::port::Protocol;
 use mesh_core::store::{Key, Store};
 use mesh_dataplane::policy::{Connection, Counterpart, Verdict};
@@ -23,11 +23,12 @@ use mesh_runtime::sockets::is_ipv4_only;
 
 use super::history::Path;
 use super::target::{self, Caller, Port, Route, TASK_CLIENT};
-use super::{BACKENDS_MAX, Explainer, Stop, TEST_TIMEOUT, finding, obstacle, passed, unchecked};
+use super::{BACKENDS_MAX, Explainer, Stop, TEST_TIMEOUT, finding, obstacle, passed, response, unchecked};
 use crate::cluster::nodes::{encode, query};
 use crate::observe::backends::{self, LOOKUP_TIMEOUT, NodeBackends};
 use crate::observe::paths::Directory;
 use crate::observe::policy::NodeFindings;
+use crate::observe::traffic;
 
 /// Maximum number of different findings in one line.
 const DETAILS_MAX: usize = 4;
@@ -127,6 +128,13 @@ impl<'a> Explainer<'a> {
         {
             *detail = format!("every backend listens on port {}", route.port);
         }
+        let (service, Port { number, udp }) = (route.service.spec.name.as_str(), route.port);
+        let counts = traffic::to_port(self.api, &self.owner, self.store, service, (number, udp)).await;
+        let is_healthy = backends.iter().all(|(backend, _)| {
+            let health = backend.task.status.container.as_ref().map(|it| it.health);
+            health == Some(Health::Healthy) && self.store.down_node(backend.task).is_none()
+        });
+        self.checks.push(response::judge(service, &counts, is_healthy));
         self.checks.extend(listeners);
         Ok(())
     }
