@@ -31,6 +31,7 @@ use mesh_core::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use self::edges::EdgeOutcomes;
+pub use self::services::missing_health_checks;
 
 /// Everything from which the list of problems is computed.
 #[derive(Debug, Clone)]

@@ -7,7 +7,9 @@ use mesh_api::status::{Problem, ProblemKind as Kind, Severity, Subject, SubjectK
 use mesh_convert::service_status::counts;
 use mesh_core::Obstacle;
 use mesh_core::label::TRANSLATE_IPV6;
-use mesh_core::object::{CanaryStage, ScheduleStatus, Service, TaskCause, UpdateState};
+use mesh_core::object::{
+    CanaryStage, ContainerStatus, Health, ScheduleStatus, Service, TaskCause, UpdateState,
+};
 use mesh_core::rollout::{Completion, Failure, Observer, State};
 use mesh_core::spec::ServiceMode;
 use mesh_core::store::Store;
@@ -17,8 +19,8 @@ use crate::Facts;
 use crate::finding::Finding;
 use crate::replicas::{self, Fault, Replica};
 
-/// Maximum number of ports that one finding lists.
-const PORTS_MAX: usize = 8;
+/// Maximum number of ports or services that one finding lists.
+const LISTED_MAX: usize = 8;
 
 /// Returns the services, except those that only connect a standalone container to networks.
 pub fn visible(store: &Store) -> impl Iterator<Item = &Service> {
@@ -56,12 +58,30 @@ pub fn ipv4_only(facts: &Facts) -> Vec<Finding> {
     }
     let finding = |(name, ports): (&String, BTreeSet<&u16>)| {
         let service = facts.store.service_by_name(name)?;
-        let ports = ports.iter().take(PORTS_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        let ports = ports.iter().take(LISTED_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");
         let cause = format!("listens only on IPv4 at port {ports}, so IPv6 clients are refused");
         let next = format!("make the program listen on [::], or add the service label {TRANSLATE_IPV6}=on");
         Some(Finding::from(Problem::new(Kind::Ipv6, Advice, cause, next).of(subject(service))))
     };
     ports.into_iter().filter_map(finding).collect()
+}
+
+/// Returns the containers of the tasks of `service` that serve, and that have been seen to listen on a TCP port.
+fn servers<'a>(store: &'a Store, service: &Service) -> Vec<&'a ContainerStatus> {
+    let serving = store.service_tasks(service.id).filter(|task| replicas::serves(store, task));
+    serving.filter_map(|task| task.status.container.as_ref()).filter(|it| !it.listening.is_empty()).collect()
+}
+
+/// Returns the advice of `meshctl doctor` about the servers that have no health check.
+pub fn missing_health_checks(store: &Store) -> Option<Problem> {
+    let lacks_check = |service: &&Service| servers(store, service).iter().any(|it| it.health == Health::None);
+    let names: BTreeSet<_> = visible(store).filter(lacks_check).map(|it| it.spec.name.as_str()).collect();
+    let more = (names.len() > LISTED_MAX).then(|| format!(" and {} more", names.len() - LISTED_MAX));
+    let names = names.into_iter().take(LISTED_MAX).collect::<Vec<_>>().join(", ") + &more.unwrap_or_default();
+    let cause =
+        format!("mesh cannot tell whether these services hang, because they have no health check: {names}");
+    (!names.is_empty())
+        .then(|| Problem::new(Kind::NoHealthCheck, Advice, cause, "see docs/guides/health-checks.md"))
 }
 
 struct Check<'a> {

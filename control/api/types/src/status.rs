@@ -169,6 +169,7 @@ pub enum ProblemKind {
     Exposure,
     Ipv6,
     Upgrade,
+    NoHealthCheck,
     NodeLoss,
     /// A kind of a newer daemon.
     #[default]

@@ -1,5 +1,8 @@
-use mesh_core::object::TaskState;
+use std::sync::Arc;
+
+use mesh_core::object::{ContainerStatus, Health, TaskState};
 use mesh_core::spec::{FailureAction, RestartCondition, ServiceMode, UpdateOrder};
+use mesh_core::store::{Change, Delta};
 use mesh_core::testing::Behaviour;
 
 use super::*;
@@ -175,4 +178,25 @@ fn runtime_error_is_only_in_the_detail() {
     task.status.err = "cannot mount with password=hunter2".to_owned();
     let fault = replicas::describe(&cluster.store, &task);
     assert!(fault.detail.contains("hunter2") && !fault.cause.contains("hunter2"), "{fault:?}");
+}
+
+/// Returns the facts of a cluster in which the only task of `spec` has `health`, and listens on `ports`.
+fn with_server(spec: ServiceSpec, health: Health, ports: &[u16]) -> Facts {
+    let mut cluster = VirtualCluster::new(1, 1);
+    let id = start(&mut cluster, spec);
+    let (old, mut facts) = (cluster.live(id).remove(0), facts(&cluster));
+    let (mut new, listening) = (old.clone(), ports.iter().copied().collect());
+    new.status.container = Some(ContainerStatus { health, listening, ..ContainerStatus::default() });
+    let change = Change::Task(Delta { old: Some(Arc::new(old)), new: Some(Arc::new(new)) });
+    facts.store.replay(cluster.store.index() + 1, &[change]);
+    facts
+}
+
+#[test]
+fn server_without_health_check_is_advice() {
+    let advice = |health, ports: &[u16]| {
+        missing_health_checks(&with_server(service_spec("web", 1), health, ports).store)
+    };
+    assert!(advice(Health::None, &[80]).unwrap().cause.ends_with("no health check: web"));
+    assert_eq!([advice(Health::Healthy, &[80]), advice(Health::None, &[])], [None, None]);
 }

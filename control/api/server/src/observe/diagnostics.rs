@@ -163,6 +163,7 @@ async fn status(api: &ObserveApi, facts: Facts, depth: Depth) -> Result<Status, 
         let stacks = summary::stacks(&facts, &problems);
         let mut paths = Vec::new();
         if depth == Depth::Active {
+            problems.extend(mesh_problems::missing_health_checks(&facts.store));
             if facts.reachable_managers.is_some() {
                 problems.extend(forecast::node_losses(&facts, &mut SystemEntropy));
             }
