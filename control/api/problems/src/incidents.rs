@@ -17,8 +17,10 @@ use mesh_core::time::Timestamp;
 pub const START_DELAY: Duration = Duration::from_secs(28);
 /// Time for which an incident's problem must be absent before the incident ends. That is three checks.
 pub const END_DELAY: Duration = Duration::from_secs(18);
-/// Maximum number of stored incidents.
+/// Maximum number of stored incidents, apart from the one with the key [`OVERFLOW`].
 const INCIDENTS_MAX: usize = 100;
+/// The key of the incident that stands for the problems beyond [`INCIDENTS_MAX`].
+const OVERFLOW: &str = "overflow";
 /// Maximum number of consequences in an incident's text.
 const CONSEQUENCES_MAX: usize = 4;
 /// Maximum number of consequences whose keys an incident stores. Further ones cause no new message.
@@ -52,6 +54,11 @@ fn open<'a>(monitoring: &'a Monitoring, key: &str) -> Option<&'a Incident> {
     monitoring.incidents.iter().find(|it| it.key == key && it.ended_at.is_none())
 }
 
+/// Returns the problems that can become incidents. A webhook cannot be notified of its own failure.
+fn reportable(problems: &[Problem]) -> impl Iterator<Item = &Problem> {
+    problems.iter().filter(|it| it.kind != ProblemKind::Webhook && it.severity > Severity::Advice)
+}
+
 impl Tracker {
     /// Sets the start time of each problem and consequence. A problem that no check has seen starts `now`.
     pub fn date(&self, problems: &mut [Problem], monitoring: &Monitoring, now: Timestamp) {
@@ -83,7 +90,9 @@ impl Tracker {
         }
         let earlier = std::mem::take(&mut self.absent_since);
         for Incident { key, .. } in monitoring.incidents.iter().filter(|it| it.ended_at.is_none()) {
-            if !may_continue(key, problems) {
+            let overflows =
+                key == OVERFLOW && reportable(problems).any(|it| open(monitoring, &self::key(it)).is_none());
+            if !overflows && !may_continue(key, problems) {
                 self.absent_since.insert(key.clone(), earlier.get(key).copied().unwrap_or(now));
             }
         }
@@ -99,10 +108,7 @@ impl Tracker {
             incident.is_reported &= incident.ended_at.is_none();
         }
         incidents.retain(|it| it.ended_at.is_none() || monitoring.webhook.is_some());
-        // A webhook cannot be notified of its own failure.
-        for problem in
-            problems.iter().filter(|it| it.kind != ProblemKind::Webhook && it.severity > Severity::Advice)
-        {
+        for problem in reportable(problems) {
             let key = key(problem);
             let Some(sighting) = self.present.get(&key) else { continue };
             let has_lasted = sighting.unexplained_since.is_some_and(|at| now.since(at) >= START_DELAY);
@@ -120,7 +126,7 @@ impl Tracker {
                 Some(known) if has_news || (has_lasted && new.is_critical && !known.is_critical) => {
                     *known = Incident { started_at: known.started_at, ..new };
                 }
-                None if has_news || has_lasted => add(&mut incidents, new),
+                None if has_news || has_lasted => add(&mut incidents, new, now),
                 _ => {}
             }
         }
@@ -161,15 +167,37 @@ fn may_continue(key: &str, problems: &[Problem]) -> bool {
     })
 }
 
-/// Appends `new`. A full list gives up an ended incident, or else a warning in favour of a critical incident.
-fn add(incidents: &mut Vec<Incident>, new: Incident) {
-    if incidents.len() >= INCIDENTS_MAX {
-        let ended = incidents.iter().position(|it| it.ended_at.is_some());
-        let lesser = || incidents.iter().rposition(|it| new.is_critical && !it.is_critical);
-        let Some(index) = ended.or_else(lesser) else { return };
+/// Appends `new`. In favour of a critical incident, a full list gives up an ended incident, or else a warning. If `new`
+/// does not fit, the [`OVERFLOW`] incident is opened instead.
+fn add(incidents: &mut Vec<Incident>, new: Incident, now: Timestamp) {
+    let counts = |it: &Incident| it.key != OVERFLOW;
+    if incidents.iter().filter(|it| counts(it)).count() >= INCIDENTS_MAX {
+        let ended = incidents.iter().position(|it| counts(it) && it.ended_at.is_some());
+        let lesser = || incidents.iter().rposition(|it| counts(it) && !it.is_critical);
+        let Some(index) = ended.or_else(lesser).filter(|_| new.is_critical) else {
+            return open_overflow(incidents, now);
+        };
         incidents.remove(index);
     }
     incidents.push(new);
+}
+
+fn open_overflow(incidents: &mut Vec<Incident>, now: Timestamp) {
+    incidents.retain(|it| it.key != OVERFLOW || it.ended_at.is_none());
+    if incidents.iter().all(|it| it.key != OVERFLOW) {
+        incidents.push(Incident {
+            key: OVERFLOW.to_owned(),
+            started_at: now,
+            ended_at: None,
+            is_critical: false,
+            text: format!(
+                "cluster: has more than {INCIDENTS_MAX} problems, so not all are reported\n\
+                 Next: meshctl status"
+            ),
+            is_reported: false,
+            consequences: Vec::new(),
+        });
+    }
 }
 
 /// Describes `problem`. The outages that none of `incidents` covers come first among its consequences.

@@ -98,7 +98,18 @@ fn incidents_wait_for_webhook_within_bounds() {
     leader.is_webhook_up = true;
     let sent = leader.check(1, &[]);
     assert!(sent.iter().all(|it| it.len() <= 1800) && sent.concat().contains("service db"), "{sent:?}");
-    assert_eq!(sent.concat().matches("ENDED").count(), 100);
+    assert_eq!(["ENDED", ": service "].map(|it| sent.concat().matches(it).count()), [101, 100]);
+}
+
+#[test]
+fn problems_beyond_limit_are_announced_once() {
+    let mut leader = Leader::new();
+    let many: Vec<_> = (0..101).map(|it| unhealthy(&format!("s{it}"), Severity::Warning)).collect();
+    assert_eq!(leader.check(9, &many).concat().matches("WARNING: cluster: has more than 100").count(), 1);
+    leader.tracker = Tracker::default();
+    assert_eq!(leader.check(9, &many), NONE);
+    let sent = leader.check(9, &many[1..]).concat();
+    assert!(sent.contains("WARNING: service s100") && sent.matches("ENDED").count() == 2, "{sent}");
 }
 
 #[test]
