@@ -42,7 +42,7 @@ pub fn labels(stack: &str, services: &[String], map: &ServiceMap, window: Option
     let seconds = map.observed_seconds.min(window.unwrap_or(u64::MAX));
     let period = human_duration(i64::try_from(seconds).unwrap_or(i64::MAX)).to_lowercase();
     let observed = format!(
-        "The traffic was observed for {period}. Anything that did not happen in that time will be denied."
+        "The traffic was observed for {period}. Anything else will be denied, including UDP flows that were idle."
     );
     let mut notes: Vec<_> =
         map.warnings.iter().map(|warning| format!("The labels may be incomplete: {warning}.")).collect();
@@ -178,6 +178,7 @@ services:
         ];
         assert_eq!(notes.len(), topics.len(), "{notes:#?}");
         assert!(notes.iter().zip(topics).all(|(note, topic)| note.contains(topic)), "{notes:#?}");
+        assert!(notes[0].contains("UDP flows that were idle"));
         assert!(labels("shop", &services, &map, Some(300)).notes[0].contains("5 minutes"));
     }
 }

@@ -372,14 +372,34 @@ pub async fn learn(args: &LearnArgs, client: &Client, output: &mut Output) -> Re
     let window = args.since.limited_to_age(created, Timestamp::now());
     let names: Vec<_> = services.into_iter().map(|service| service.spec.name).collect();
     let learned = learn::labels(&args.stack, &names, &map, window);
+    print_learned(&learned, output)
+}
+
+/// Prints the file. Its comments have the notes, so those are repeated only if the file is not on the terminal.
+fn print_learned(learned: &learn::Learned, output: &mut Output) -> Result<(), CliError> {
     output.raw(&learned.file)?;
-    learned.notes.iter().for_each(|note| output.note(note));
+    if !output.interactive {
+        learned.notes.iter().for_each(|note| output.note(note));
+    }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::SharedBuffer;
+
+    #[test]
+    fn terminal_shows_learned_notes_once() {
+        let learned = learn::Learned { file: "# note\n".to_owned(), notes: vec!["note".to_owned()] };
+        for (interactive, expected) in [(true, "# note\n"), (false, "# note\nnote\n")] {
+            let buffer = SharedBuffer::default();
+            let mut output = Output::to(buffer.clone(), buffer.clone());
+            output.interactive = interactive;
+            print_learned(&learned, &mut output).unwrap();
+            assert_eq!(buffer.text(), expected);
+        }
+    }
 
     #[test]
     fn learning_period_starts_with_newest_service() {
