@@ -72,6 +72,18 @@ fn has_address(node: &Node, address: IpAddr) -> bool {
         || node.description.engine.candidates.contains(&address)
 }
 
+/// Returns the addresses of `host`, or `None` unless a route has exactly that host. A viewer could otherwise make the
+/// leader send DNS queries for names of the viewer's choice.
+async fn resolve(store: &Store, host: &Host) -> Option<Vec<IpAddr>> {
+    let name = store.host_routes(host).next()?.1.host.to_string();
+    let lookup = async {
+        let permit = LOOKUPS.acquire().await.ok()?;
+        tokio::task::spawn_blocking(move || ((name, 0).to_socket_addrs(), permit)).await.ok()?.0.ok()
+    };
+    let found = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.ok().flatten();
+    Some(found.into_iter().flatten().map(|it| it.ip()).collect())
+}
+
 impl Explainer<'_> {
     /// Checks a request for `url`. `source` is the client's address, or empty.
     pub(super) async fn follow_url(&mut self, source: &str, url: &str) -> Result<(), Stop> {
@@ -144,13 +156,12 @@ impl Explainer<'_> {
     /// Returns the addresses of `host`, and compares them with those of the gateways. They differ behind NAT or a CDN,
     /// so this check never fails.
     async fn check_dns(&mut self, host: &Host) -> Vec<IpAddr> {
-        let name = host.to_string();
-        let lookup = async {
-            let permit = LOOKUPS.acquire().await.ok()?;
-            tokio::task::spawn_blocking(move || ((name, 0).to_socket_addrs(), permit)).await.ok()?.0.ok()
+        let Some(found) = resolve(self.store, host).await else {
+            let detail =
+                format!("only a wildcard or the fallback matches {host}, so the leader does not resolve it");
+            self.checks.push(finding(CheckStatus::NotChecked, "dns", detail, format!("getent hosts {host}")));
+            return Vec::new();
         };
-        let found = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.ok().flatten();
-        let found: Vec<_> = found.into_iter().flatten().map(|it| it.ip()).collect();
         let is_gateway =
             |address: &IpAddr| self.store.gateway_nodes().any(|node| has_address(node, *address));
         let fix = "point the name at the gateway nodes, or at a router or proxy in front of them";
@@ -342,4 +353,23 @@ fn find_route<'a>(
         |error: AmbiguousPath| obstacle("route", error.to_string(), "write the path as in the route");
     let &(service, route) = selected.map_err(ambiguous)?.ok_or_else(missing)?;
     Ok((service, Some(route), route.port))
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::testing::{VirtualCluster, service_spec};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_exact_host_of_route_is_resolved() {
+        let mut cluster = VirtualCluster::new(1, 1);
+        for (name, route) in [("exact", "localhost:80"), ("wildcard", "*.a.test:80")] {
+            let mut spec = service_spec(name, 1);
+            spec.labels.extend([("mesh.http".to_owned(), route.to_owned())]);
+            cluster.create_service(spec).unwrap();
+        }
+        assert!(resolve(&cluster.store, &"localhost".parse().unwrap()).await.is_some());
+        assert_eq!(resolve(&cluster.store, &"chosen.a.test".parse().unwrap()).await, None);
+    }
 }
