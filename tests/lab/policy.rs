@@ -96,6 +96,10 @@ fn operator_can_find_and_fix_denials() {
             .output_containing("(shop_db): not allowed by mesh.allow")
             .filter(|text| text.contains("(other.1) ->"))
     });
+    lab.wait("the warning about a flood", || {
+        assert!((0..30).all(|_| !calls(&lab, &other, "shop_db")));
+        watch.output_containing("dropped in a flood")
+    });
     let rules = lab.must("policy ls --filter label=mesh.allow --format {{.Rule}}={{.Action}}={{.Count}}");
     assert!(rules.starts_with("/shop_app:80=allow=1\n(other)=deny=") && !rules.ends_with("=0\n"), "{rules}");
     let scraped = lab.client(|| get(on(2, metrics::PORT), "/metrics")).unwrap();

@@ -8,7 +8,7 @@ use futures_util::stream::{self, BoxStream};
 use mesh_api::mesh::Flow;
 use mesh_convert::time_text;
 use mesh_core::time::Timestamp;
-use mesh_dataplane::{Dataplane, DataplaneError, FlowRecord, HistoryGap, HistoryQuery, LiveFlow};
+use mesh_dataplane::{Dataplane, DataplaneError, FlowEvent, FlowRecord, HistoryGap, HistoryQuery, LiveFlow};
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::time::{Instant, sleep_until};
 
@@ -85,6 +85,9 @@ pub async fn follow(dataplane: &Arc<Dataplane>, query: FlowQuery) -> BoxStream<'
         FollowerItem::Lost(count) => {
             warning(format!("{count} flow events were dropped because they arrived too fast"))
         }
+        FollowerItem::Flood => {
+            warning("packets are dropped in a flood, and only some of them are shown".to_owned())
+        }
     };
     items.map(show).boxed()
 }
@@ -96,6 +99,8 @@ pub(super) enum FollowerItem {
     /// Number of flow events that were dropped. The count can include events that would not have matched the client's
     /// filters.
     Lost(u64),
+    /// A sender has begun to reach the rate limit for the events of dropped packets.
+    Flood,
 }
 
 pub(super) struct Follower {
@@ -109,6 +114,12 @@ pub(super) struct Follower {
     lost: u64,
     /// The value that the eBPF counter of lost flow events had when it was last read.
     lost_in_kernel: Option<u64>,
+    /// The time of this period's first dropped or audited packet, in nanoseconds of `CLOCK_MONOTONIC`.
+    first_drop: Option<u64>,
+    /// Whether the previous period had a flood.
+    is_flooded: bool,
+    /// Whether the client has yet to receive [`FollowerItem::Flood`].
+    has_new_flood: bool,
 }
 
 impl Follower {
@@ -118,21 +129,34 @@ impl Follower {
         query: FlowQuery,
     ) -> Self {
         let period_end = Instant::now();
-        let mut follower =
-            Self { records, dataplane, query, period_end, sent: 0, lost: 0, lost_in_kernel: None };
+        let mut follower = Self {
+            records,
+            dataplane,
+            query,
+            period_end,
+            sent: 0,
+            lost: 0,
+            lost_in_kernel: None,
+            first_drop: None,
+            is_flooded: false,
+            has_new_flood: false,
+        };
         follower.begin_period().await;
         follower
     }
 
     pub async fn next(&mut self) -> Option<FollowerItem> {
         loop {
+            if std::mem::take(&mut self.has_new_flood) {
+                return Some(FollowerItem::Flood);
+            }
             tokio::select! {
                 biased;
                 () = sleep_until(self.period_end) => match self.begin_period().await {
                     0 => {}
                     lost => return Some(FollowerItem::Lost(lost)),
                 },
-                record = self.records.recv() => match record {
+                record = self.records.recv() => match record.inspect(|it| self.note_drop(it)) {
                     Ok(record) if !self.query.wants_event(&record) => {}
                     Ok(record) if self.sent < EVENTS_MAX => {
                         self.sent += 1;
@@ -146,6 +170,23 @@ impl Follower {
         }
     }
 
+    fn note_drop(&mut self, record: &FlowRecord) {
+        if matches!(record.event, FlowEvent::Dropped(_) | FlowEvent::Audited(_)) {
+            self.first_drop.get_or_insert(record.at);
+        }
+    }
+
+    /// Returns whether a sender has reached the rate limit for dropped packets in this period. Only the history has
+    /// that information.
+    async fn has_flood(&mut self) -> bool {
+        let since = self.first_drop.take().filter(|_| self.query.wants_failures());
+        let Some((since, dataplane)) = since.zip(self.dataplane.upgrade()) else { return false };
+        let query = HistoryQuery { period: since..=u64::MAX, successes: false, failures: true, limit: 0 };
+        let found = tokio::task::spawn_blocking(move || dataplane.past_flows(&query, |_| false)).await;
+        let Ok(Ok((_, gaps))) = found else { return false };
+        gaps.iter().any(|gap| matches!(gap, HistoryGap::RateLimited(_)))
+    }
+
     /// Starts a new period of the rate limit for flow events. Returns the number of flow events that were lost during
     /// the previous period.
     async fn begin_period(&mut self) -> u64 {
@@ -155,6 +196,8 @@ impl Follower {
             let now = counters.records_lost();
             self.lost += self.lost_in_kernel.replace(now).map_or(0, |before| now.saturating_sub(before));
         }
+        let is_flooded = self.has_flood().await;
+        (self.has_new_flood, self.is_flooded) = (is_flooded && !self.is_flooded, is_flooded);
         (self.period_end, self.sent) = (Instant::now() + PERIOD, 0);
         std::mem::take(&mut self.lost)
     }
