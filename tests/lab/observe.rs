@@ -61,6 +61,7 @@ fn output_of_flow_ls_covers_all_nodes_and_identifies_missing_nodes() {
     assert_eq!(seen(2, &["-f", "node=n3"]), "n3:web");
     assert_eq!(seen(2, &["-f", "protocol=udp"]), "");
     assert_eq!([seen(2, &["--local"]), seen(3, &[])], ["n2:web", "n3:web"]);
+    assert_eq!(list(2, &["--since", "1h"]).stderr, "", "a young cluster has lost no flows");
     assert!(list(2, &["-f", "node=n9"]).stderr.contains("Invalid filter 'node=n9'"));
     lab.client(|| responders(60, || whoami(on(1, 8080))));
     let few = list(2, &["--limit", "3"]);
@@ -81,6 +82,12 @@ fn output_of_flow_ls_covers_all_nodes_and_identifies_missing_nodes() {
             .contains(" closed ")
     );
     assert_eq!((list(2, &[]).stderr.as_str(), seen(2, &[]).as_str()), (gap, "n1:web n2:web"));
+    for fault in ["start", "kill", "start"] {
+        lab.fault(&[fault, "n3"]);
+    }
+    lab.wait("a warning about the restart", || {
+        list(2, &["--since", "1h"]).stderr.contains("because meshd has restarted").then_some(())
+    });
 }
 
 #[test]

@@ -177,6 +177,9 @@ impl Flows {
             match (flow.node.as_str(), printable(&flow.warning).as_str()) {
                 (_, "") => return Ok(Some(flow)),
                 ("", warning) => output.note(&format!("WARNING: {warning}")),
+                (nodes, warning) if nodes.contains(", ") => {
+                    output.note(&format!("WARNING: nodes {nodes}: {warning}"));
+                }
                 (node, warning) => output.note(&format!("WARNING: node {node}: {warning}")),
             }
         }

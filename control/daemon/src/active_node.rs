@@ -72,6 +72,8 @@ pub struct ActiveNode {
     pub(crate) backup_state: watch::Receiver<ScheduleState>,
     /// The images of which this manager cannot keep a spare copy.
     pub(crate) image_shortfalls: watch::Receiver<Vec<Shortfall>>,
+    /// Whether the node was already in the cluster when these components started.
+    pub(crate) has_restarted: bool,
     running: Mutex<Option<Running>>,
 }
 
@@ -139,6 +141,7 @@ impl ActiveNode {
             raft: mesh_raft::raft_node::RaftParameters::default(),
         };
         let backups = LocalBackups { policy: config.backups.clone(), node: membership.node };
+        let has_restarted = matches!(manager, ManagerStart::Reopen);
         let (lifecycle, backup_state) = start_manager(context, manager, backups).await?;
         let ((agent, inbox), (to_manager, manager_channel)) = (channel(), watch::channel(None));
         let (to_images, image_channel) = watch::channel(None);
@@ -173,8 +176,7 @@ impl ActiveNode {
             reported_pem: None,
         };
         essential::spawn("certificate renewal", renewing.run(agent_cancel.clone()));
-        let running = Running { session, end_session, stop_agent };
-        let cancel = agent_cancel.clone();
+        let (running, cancel) = (Running { session, end_session, stop_agent }, agent_cancel.clone());
         match start_agent(config, state, &key_ring, addresses, &keeper, inbox, cancel).await {
             Ok((dataplane, traffic, network, runtime)) => {
                 let keeper = agent_cancel.clone().run_until_cancelled_owned(keeper.run(lifecycle.phase()));
@@ -207,6 +209,7 @@ impl ActiveNode {
                     manager_channel,
                     backup_state,
                     image_shortfalls,
+                    has_restarted,
                     running: Mutex::new(Some(running)),
                 })
             }

@@ -230,8 +230,8 @@ impl ObserveBackend for Daemon {
     }
 
     async fn flows(&self, query: FlowQuery) -> Result<Vec<Flow>, ApiError> {
-        let dataplane = self.dataplane()?;
-        let list = move || flows::list(&dataplane, &query);
+        let (dataplane, has_restarted) = (self.dataplane()?, self.member()?.has_restarted);
+        let list = move || flows::list(&dataplane, &query, has_restarted);
         let listed = tokio::task::spawn_blocking(list).await.map_err(|error| dataplane_error(&error))?;
         listed.map_err(|error| dataplane_error(&error))
     }

@@ -71,6 +71,7 @@ fn list_all(cluster: &Arc<impl Cluster>, query: &FlowQuery) -> BoxStream<'static
 }
 
 /// Merges the nodes' lists. Events are sorted by time, open flows precede closed ones, and warnings come last.
+/// The warnings about restarts become one, which has the latest time.
 pub(super) fn merge(lists: Vec<Vec<Flow>>) -> Vec<Flow> {
     fn order(flow: &Flow) -> (bool, bool, &str) {
         // Without the final `Z`, times with fractions of different lengths sort correctly as text.
@@ -78,6 +79,9 @@ pub(super) fn merge(lists: Vec<Vec<Flow>>) -> Vec<Flow> {
         (!flow.warning.is_empty(), matches!(flow.state.as_str(), "closing" | "refused"), time)
     }
     let mut flows: Vec<_> = lists.into_iter().flatten().collect();
+    let restarts: Vec<_> = flows.extract_if(.., |it| !it.warning.is_empty() && !it.time.is_empty()).collect();
+    let node = restarts.iter().map(|it| it.node.as_str()).collect::<Vec<_>>().join(", ");
+    flows.extend(restarts.into_iter().max_by_key(|it| it.time.clone()).map(|latest| Flow { node, ..latest }));
     flows.sort_by(|one, other| order(one).cmp(&order(other)));
     flows
 }

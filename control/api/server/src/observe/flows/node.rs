@@ -21,10 +21,14 @@ pub(super) const EVENTS_MAX: usize = 1_000;
 pub(super) const PERIOD: Duration = Duration::from_secs(1);
 
 /// Returns the tracked flows or past events that match `query`, followed by warnings if the list is incomplete. Fails
-/// if the eBPF maps cannot be read.
+/// if the eBPF maps cannot be read. `has_restarted` is whether the node was in the cluster before its history began.
 ///
 /// This function blocks, so it must not run on a tokio worker thread.
-pub fn list(dataplane: &Dataplane, query: &FlowQuery) -> Result<Vec<Flow>, DataplaneError> {
+pub fn list(
+    dataplane: &Dataplane,
+    query: &FlowQuery,
+    has_restarted: bool,
+) -> Result<Vec<Flow>, DataplaneError> {
     let (limit, wanted) = (query.limit, |flow: &LiveFlow| query.wants_flow(flow));
     let boot = view::boot_time();
     let found = match query.mode {
@@ -34,7 +38,8 @@ pub fn list(dataplane: &Dataplane, query: &FlowQuery) -> Result<Vec<Flow>, Datap
             let (successes, failures) = (query.wants_successes(), query.wants_failures());
             let selected = HistoryQuery { period, successes, failures, limit };
             let (records, gaps) = dataplane.past_flows(&selected, |record| query.wants_event(record))?;
-            let warnings = gaps.into_iter().map(|gap| warning(describe(gap, limit, boot)));
+            let gaps = gaps.into_iter().filter(|gap| has_restarted || !matches!(gap, HistoryGap::Started(_)));
+            let warnings = gaps.map(|gap| describe(gap, limit, boot));
             return Ok(records
                 .into_iter()
                 .map(|record| view::flow_event(record, boot))
@@ -44,16 +49,18 @@ pub fn list(dataplane: &Dataplane, query: &FlowQuery) -> Result<Vec<Flow>, Datap
         FlowMode::Tracked { rtt: true } => dataplane.flows_with_sockets(limit + 1, wanted)?,
         FlowMode::Tracked { rtt: false } | FlowMode::Follow => dataplane.flows_where(limit + 1, wanted)?,
     };
-    let more = (found.len() > limit).then(|| warning(describe(HistoryGap::Truncated, limit, boot)));
+    let more = (found.len() > limit).then(|| describe(HistoryGap::Truncated, limit, boot));
     Ok(found.into_iter().take(limit).map(view::live_flow).chain(more).collect())
 }
 
-/// Returns the warning for `gap`. Its time is rounded up to a whole second.
-fn describe(gap: HistoryGap, limit: usize, boot: Timestamp) -> String {
+/// Returns the warning for `gap`. Its time is rounded up to a whole second. Only the warning about a restart has
+/// [`Flow::time`], by which [`super::cluster::merge`] recognises it.
+fn describe(gap: HistoryGap, limit: usize, boot: Timestamp) -> Flow {
     let time = |at| time_text(Timestamp(boot.0.saturating_add(at).next_multiple_of(1_000_000_000)));
-    match gap {
+    warning(match gap {
         HistoryGap::Started(at) => {
-            format!("the history begins at {}, when meshd started or joined", time(at))
+            let text = format!("flows before {} may be missing, because meshd has restarted", time(at));
+            return Flow { time: time(at), ..warning(text) };
         }
         HistoryGap::SuccessesOverwritten(at) => {
             format!("some successful flows before {} have been overwritten", time(at))
@@ -72,7 +79,7 @@ fn describe(gap: HistoryGap, limit: usize, boot: Timestamp) -> String {
                 "the list is limited to {limit} of this node's flows; raise --limit or use a filter to see the others"
             )
         }
-    }
+    })
 }
 
 /// Streams flow events until the node leaves its cluster.

@@ -191,3 +191,14 @@ fn merged_lists_are_sorted_by_time_or_state() {
         ["replied", "closing"].map(|state| Flow { state: state.to_owned(), ..Flow::default() });
     assert_eq!(merge(vec![vec![closed.clone()], vec![open.clone()]]), [open, closed]);
 }
+
+#[test]
+fn restarts_of_several_nodes_are_one_warning() {
+    let restart = |node: &str, time: &str| Flow {
+        node: node.to_owned(),
+        time: time.to_owned(),
+        ..super::warning(time.to_owned())
+    };
+    let lists = vec![vec![restart("n1", "00:02Z")], vec![restart("n2", "00:01Z")]];
+    assert_eq!(merge(lists), [restart("n1, n2", "00:02Z")]);
+}
