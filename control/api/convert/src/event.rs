@@ -14,6 +14,7 @@ use mesh_runtime::container_events::{ContainerAction, ContainerEvent};
 use super::node::{availability_name, state_name};
 use super::peers::{Peers, Reachability};
 use super::service_status::show_update;
+use super::task::has_failed;
 
 /// The event filters that clients may use. `daemon`, `plugin` and `volume` match only a Docker Engine's events.
 pub const FILTERS: [&str; 15] = [
@@ -41,7 +42,7 @@ const KINDS: [&str; 8] = ["service", "node", "network", "task", "container", "im
 /// The action of the `audit` event that reports evicted records.
 const LOST: &str = "lost";
 
-/// The action of the `service` event that reports a task that has crashed or could not start.
+/// The action of the `service` event that reports a task that could not start, or has ended unexpectedly.
 const TASK_FAILED: &str = "task_failed";
 
 /// An event together with the data that filters are matched against.
@@ -223,7 +224,7 @@ pub fn from_task_incident(change: &Change, store: &Store) -> Option<FilterableEv
     let Change::Task(Delta { old: Some(old), new: Some(new) }) = change else { return None };
     let has_stopped = (old.status.state, new.status.state) == (TaskState::Running, TaskState::Shutdown);
     let action = match (old.is_failing(), new.is_failing()) {
-        _ if has_failed(new) && !has_failed(old) => TASK_FAILED,
+        _ if has_failed(new, store) && !has_failed(old, store) => TASK_FAILED,
         _ if new.status.restarts() > old.status.restarts() => "task_restarted",
         (false, true) => "task_failing",
         (true, false) if new.accepts_connections() => "task_recovered",
@@ -231,10 +232,6 @@ pub fn from_task_incident(change: &Change, store: &Store) -> Option<FilterableEv
         _ => return None,
     };
     incident(action, new, store)
-}
-
-fn has_failed(task: &Task) -> bool {
-    matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
 }
 
 /// Returns the event of a task's service that reports `action`, or `None` if the service has been removed.
@@ -290,7 +287,7 @@ pub fn replay_since(store: &Store, since: Timestamp) -> Vec<FilterableEvent> {
         .chain(store.configs().iter().map(|found| (found.meta, content(found))))
         .chain(store.services().map(|found| (found.meta, service(found))))
         .chain(store.tasks().map(|found| (found.meta, task(found, store))));
-    let failed = store.tasks().filter(|task| has_failed(task) && task.meta.updated_at >= since);
+    let failed = store.tasks().filter(|task| has_failed(task, store) && task.meta.updated_at >= since);
     let mut past: Vec<_> = failed.filter_map(|task| incident(TASK_FAILED, task, store)).collect();
     for (meta, entry) in objects {
         if meta.version != meta.created_version && meta.updated_at >= since {
@@ -424,6 +421,7 @@ fn add_error(entry: &mut FilterableEvent, task: &Task) {
 mod tests {
     use std::sync::Arc;
 
+    use mesh_core::spec::RestartCondition;
     use mesh_core::testing::{VirtualCluster, service_spec};
 
     use super::*;
@@ -451,6 +449,24 @@ mod tests {
         assert!(from_task_incident(&change(&failed), &store).is_none());
         store.replay(store.index() + 1, &[change(&running)]);
         assert!(replay_since(&store, Timestamp::ZERO).iter().any(|past| past.event == crash.event));
+    }
+
+    #[test]
+    fn exit_with_status_0_fails_if_task_should_keep_running() {
+        for (condition, expected) in
+            [(RestartCondition::Any, Some(TASK_FAILED)), (RestartCondition::OnFailure, None)]
+        {
+            let (mut cluster, mut spec) = (VirtualCluster::new(1, 1), service_spec("web", 1));
+            spec.task.restart.condition = condition;
+            cluster.create_service(spec).unwrap();
+            cluster.run_for(std::time::Duration::from_secs(5));
+            let old = cluster.store.tasks().next().cloned();
+            let mut ended = Task::clone(old.as_ref().unwrap());
+            ended.status.state = TaskState::Complete;
+            let found =
+                from_task_incident(&Change::Task(Delta { old, new: Some(Arc::new(ended)) }), &cluster.store);
+            assert_eq!(found.map(|it| it.event.action).as_deref(), expected);
+        }
     }
 
     #[test]

@@ -1,12 +1,15 @@
 //! Converts tasks to their API representation.
 
+use std::time::Duration;
+
 use mesh_api::engine::task::{
     AttachedNetwork, AttachedNetworkSpec, ContainerStatus, NetworkAttachment, PortStatus, Task as WireTask,
     TaskCause as WireCause, TaskStatus,
 };
 use mesh_api::engine::{Map, Version};
 use mesh_core::label::{AT_MOST_ONCE, ATTACHMENT};
-use mesh_core::object::{Network, Task, TaskEndpoint, TaskState};
+use mesh_core::object::{Network, Service, Task, TaskEndpoint, TaskState};
+use mesh_core::spec::RestartCondition;
 use mesh_core::store::Store;
 
 use super::generic;
@@ -14,6 +17,9 @@ use super::network::split_labels;
 use super::service::{show_port, show_task};
 use super::service_status::show_cause;
 use super::time_text;
+
+/// Restart delay from which a task that exits with status 0 is taken to run periodically on purpose.
+const PERIODIC_DELAY: Duration = Duration::from_mins(1);
 
 /// The hint added to the error text of a task that can only start on the node that holds its volume.
 const MOVE_WITHOUT_DATA_HINT: &str = "set the service label mesh.move-without-data=on to start the task on another node without the volume's data";
@@ -79,6 +85,25 @@ fn show_status(task: &Task, store: &Store) -> TaskStatus {
             health: container.health.as_str().to_owned(),
         }),
         port_status: PortStatus { ports: task.host_ports.iter().copied().map(show_port).collect() },
+    }
+}
+
+/// Returns whether clients outside the cluster expect `service` to run.
+pub fn is_published(service: &Service) -> bool {
+    !service.endpoint.ports.is_empty() || !service.spec.routing().routes.is_empty()
+}
+
+/// Returns whether `task` has ended although it should keep running, even if it has exited with status 0.
+pub fn has_failed(task: &Task, store: &Store) -> bool {
+    let should_run = |service: &Service| {
+        service.restart_condition(&task.spec) == RestartCondition::Any || is_published(service)
+    };
+    match task.status.state {
+        TaskState::Failed | TaskState::Rejected => true,
+        TaskState::Complete if task.job_iteration.is_none() && task.spec.restart.delay < PERIODIC_DELAY => {
+            store.service(task.service).is_some_and(|it| should_run(it))
+        }
+        _ => false,
     }
 }
 

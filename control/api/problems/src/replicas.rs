@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mesh_api::human::human_duration;
 use mesh_api::status::{Subject, SubjectKind};
-use mesh_convert::task::error_text;
+use mesh_convert::task::{error_text, has_failed};
 use mesh_core::object::{Node, NodeState, Service, Task, TaskCause, TaskState};
 use mesh_core::spec::{Availability, RestartCondition};
 use mesh_core::store::Store;
@@ -23,8 +23,6 @@ pub const LOOP_FAILURES: usize = 3;
 const LOOP_SPAN_MAX: Duration = Duration::from_mins(30);
 /// Minimum time without a failure after which a crash loop has ended.
 const LOOP_END_MIN: Duration = Duration::from_secs(30);
-/// Restart delay from which a task that exits with status 0 is taken to run periodically on purpose.
-const PERIODIC_DELAY: Duration = Duration::from_mins(1);
 
 /// The tasks of one replica, oldest first.
 pub struct Replica<'a> {
@@ -120,15 +118,6 @@ fn could_run(node: &Node, task: &Task) -> bool {
         && has.nano_cpus >= wants.nano_cpus
 }
 
-/// Returns whether `task` has ended although it should not have.
-fn has_failed(task: &Task) -> bool {
-    match task.status.state {
-        TaskState::Failed | TaskState::Rejected => true,
-        TaskState::Complete => task.job_iteration.is_none() && task.spec.restart.delay < PERIODIC_DELAY,
-        _ => false,
-    }
-}
-
 impl<'a> Replica<'a> {
     pub fn serves(&self) -> bool {
         self.tasks.iter().any(|task| serves(self.store, task))
@@ -144,7 +133,8 @@ impl<'a> Replica<'a> {
             .tasks
             .last()
             .filter(|it| it.job_iteration.is_none() || it.status.state != TaskState::Complete)?;
-        let is_alike = |task: &&Task| task.spec_version == newest.spec_version && has_failed(task);
+        let is_alike =
+            |task: &&Task| task.spec_version == newest.spec_version && has_failed(task, self.store);
         let failed: Vec<_> = self.tasks.iter().copied().rev().filter(is_alike).take(LOOP_FAILURES).collect();
         let [last, first] = [failed.first()?, failed.get(LOOP_FAILURES - 1)?];
         let (span, pause) =
@@ -215,7 +205,7 @@ impl<'a> Replica<'a> {
     pub fn crash(&self) -> Option<Fault> {
         let [.., failed, next] = self.tasks[..] else { return None };
         let is_pending = next.should_run() && next.status.state < TaskState::Running;
-        (is_pending && has_failed(failed) && failed.spec_version == next.spec_version)
+        (is_pending && has_failed(failed, self.store) && failed.spec_version == next.spec_version)
             .then(|| describe(self.store, failed))
     }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_api::status::Severity::{Advice, Critical, Warning};
 use mesh_api::status::{Problem, ProblemKind as Kind, Severity, Subject, SubjectKind};
 use mesh_convert::service_status::counts;
+use mesh_convert::task::is_published;
 use mesh_core::Obstacle;
 use mesh_core::label::TRANSLATE_IPV6;
 use mesh_core::object::{
@@ -131,10 +132,10 @@ impl Check<'_> {
                 let cause = format!("task {} does not listen on port {port}", task.slot_name());
                 Fault { cause, has_log: true, ..Fault::default() }
             }
-            (None, State::Complete(Completion::NoEligibleNode)) if self.is_published() => {
+            (None, State::Complete(Completion::NoEligibleNode)) if is_published(self.service) => {
                 Fault { cause: "no node is eligible to run it".to_owned(), ..Fault::default() }
             }
-            (None, State::Complete(_)) if self.is_published() && (serving as u64) < desired => {
+            (None, State::Complete(_)) if is_published(self.service) && (serving as u64) < desired => {
                 let name = &self.service.spec.name;
                 let cause = format!(
                     "a task has exited with status 0, and is not restarted until `meshctl service update --force {name}`"
@@ -153,11 +154,6 @@ impl Check<'_> {
             self.finding(Kind::ServiceUnhealthy, severity, &summary, fault)
                 .caused_by([subject(self.service)]),
         )
-    }
-
-    /// Returns whether clients outside the cluster expect the service to run.
-    fn is_published(&self) -> bool {
-        !self.service.endpoint.ports.is_empty() || !self.service.spec.routing().routes.is_empty()
     }
 
     fn state(&self) -> State<'_> {
