@@ -82,8 +82,15 @@ fn crashes_are_found_after_task_history_has_dropped_them() {
     let events = ["events", "-f", "event=task_failed", "--since", "1h", "--until", "0s", "--format", format];
     let expected: Vec<_> = crashed.iter().map(|task| format!("web.1.{task} n3 137")).collect();
     lab.wait("an event for each crash", || lab.ctl_on(2, &events).ok().lines().eq(&expected).then_some(()));
+    assert_eq!(lab.ctl(&events).stderr, "", "the first manager has seen all events");
 
     lab.fault(&["stop", "n3"]);
     let partial = logs(&["--since", "1h"]);
     assert!(partial.code == 1 && partial.stderr.contains("node n3: "), "{partial:?}");
+
+    lab.fault(&["kill", "n1"]);
+    lab.fault(&["start", "n1"]);
+    lab.wait("a warning about lost events", || {
+        lab.ctl(&events).stderr.contains("may be missing").then_some(())
+    });
 }

@@ -49,6 +49,12 @@ pub async fn run(args: &EventsArgs, client: &Client, output: &mut Output) -> Res
             interrupted = &mut ctrl_c => return Ok(interrupted?),
         };
         match event {
+            Some(event) if event.kind == "history" => {
+                let end = Timestamp::from_second(event.time.saturating_add(1)).unwrap_or_default();
+                output.note(&format!(
+                    "WARNING: some events before {end} may be missing from this manager's history"
+                ));
+            }
             Some(event) => output.raw(&(format.show(&event)? + "\n"))?,
             None if args.until.is_some() => return Ok(()),
             None => {

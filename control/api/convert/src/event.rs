@@ -39,7 +39,7 @@ pub const FILTERS: [&str; 15] = [
 /// starts with `web`.
 const KINDS: [&str; 8] = ["service", "node", "network", "task", "container", "image", "secret", "config"];
 
-/// The action of the `audit` event that reports evicted records.
+/// The action of the `audit` and `history` events that report lost records and events.
 const LOST: &str = "lost";
 
 /// The action of the `service` event that reports a task that could not start, or has ended unexpectedly.
@@ -76,7 +76,7 @@ impl FilterableEvent {
     /// may not handle them.
     pub fn matches(&self, filters: &Filters) -> bool {
         let Event { kind, action, scope, .. } = &self.event;
-        if kind == "audit" && action == LOST {
+        if matches!(kind.as_str(), "audit" | "history") && action == LOST {
             // Any of the lost records could have matched.
             return true;
         }
@@ -192,6 +192,11 @@ pub fn lost_audit_records(count: u64, before: Timestamp) -> FilterableEvent {
     let mut entry = FilterableEvent::new("audit", "trail".to_owned(), String::new(), &Labels::default());
     entry.event.actor.attributes = Map::from([("records".to_owned(), count.to_string())]);
     entry.at(LOST, before)
+}
+
+/// Returns the `history` event that reports that cluster events from before the time `before` may be missing.
+pub fn lost_events(before: Timestamp) -> FilterableEvent {
+    FilterableEvent::new("history", String::new(), String::new(), &Labels::default()).at(LOST, before)
 }
 
 /// Returns the event for a store change, or `None` if the change has no event. `store` is the state after the change,

@@ -3,6 +3,7 @@
 //! Managers report cluster events. Every node reports events of its own containers ([`containers`]) and forwards the
 //! other events of its Docker Engine ([`engine_events`]). Task events are sent only to clients that filter for
 //! `type=task`. Events from the [`audit`] trail require `type=audit` or the parameter `audit`, which meshctl sets.
+//! Only that parameter adds the `history` event, which reports that past events are missing.
 //!
 //! Each manager reads its own store, so the stream survives a leader change. With `since`, the stream starts with the
 //! events in the manager's [`history`]. With `until`, it ends at that time.
@@ -25,7 +26,7 @@ use axum::response::Response;
 use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::{FutureExt, StreamExt};
 use mesh_api::engine::filter::Filters;
-use mesh_convert::event::{FILTERS, FilterableEvent};
+use mesh_convert::event::{FILTERS, FilterableEvent, lost_events};
 use mesh_core::time::Timestamp;
 use mesh_rpc::clock::now;
 use tokio::sync::mpsc;
@@ -64,14 +65,20 @@ pub async fn events(
     let mut senders: Vec<BoxFuture<'static, Result<(), StreamClosed>>> = Vec::new();
     if let Ok(replicated) = &replicated {
         let mut source = ClusterEvents::subscribe(Arc::clone(replicated));
+        let types = subscriber.filters.get("type");
         if let (Some(since), Some(history)) = (since, api.backend.event_history())
-            && let Some((recorded, store)) = history.snapshot().await
+            && let Some(recorded) = history.snapshot().await
         {
-            past.extend(recorded.into_iter().filter(|item| item.time() >= since));
-            source.store = store;
+            let wants_tasks = types.is_some_and(|types| types.contains("task"));
+            let wants_history =
+                types.is_none_or(|types| types.iter().any(|it| it != "audit" && it != "container"));
+            let lost = recorded.lost_until.max(recorded.tasks_lost_until.filter(|_| wants_tasks));
+            let lost = lost.filter(|end| *end >= since && wants_history && params.flag("audit"));
+            past.extend(lost.map(|end| lost_events(end.min(until.unwrap_or(end)))));
+            past.extend(recorded.events.into_iter().filter(|item| item.time() >= since));
+            source.store = recorded.store;
         }
         senders.push(send_cluster_events(source, subscriber.clone()).boxed());
-        let types = subscriber.filters.get("type");
         let wants_audit = types.map_or(params.flag("audit"), |types| types.contains("audit"));
         if wants_audit && credential != Credential::DiscoverySocket {
             let sender = audit::send_audit_events(Arc::clone(replicated), subscriber.clone(), &mut past);

@@ -20,6 +20,8 @@ pub struct ClusterEvents {
     replicated: Arc<dyn ReplicatedStore>,
     /// A copy of the store as of the last change that was converted to events.
     pub store: Store,
+    /// The time until which changes have been missed or combined.
+    pub missed_until: Option<Timestamp>,
     /// The leader and the reachable managers, as last reported. During an election, this still names the previous
     /// leader.
     peers: Peers,
@@ -29,7 +31,11 @@ impl ClusterEvents {
     pub fn subscribe(replicated: Arc<dyn ReplicatedStore>) -> Self {
         // Subscribe before reading the store, so that no change is missed.
         let (store_events, peer_changes) = (replicated.events(), replicated.follow_peers());
-        Self { store_events, peer_changes, store: replicated.store(), peers: replicated.peers(), replicated }
+        let store = replicated.store();
+        // A new cluster has no past.
+        let missed_until =
+            (store.audit_after(0).next().is_some() || store.tasks().next().is_some()).then(now);
+        Self { store_events, peer_changes, store, missed_until, peers: replicated.peers(), replicated }
     }
 
     /// Waits for the next change and returns its events, or `None` if the store has stopped. It is cancel safe.
@@ -40,6 +46,7 @@ impl ClusterEvents {
                 StoreEvent::Applied(entry) => self.follow(entry.index, entry.at, &entry.changes),
                 StoreEvent::Lagged => {
                     let store = self.replicated.store();
+                    self.missed_until = Some(now());
                     self.follow(store.index(), now(), &difference(&self.store, &store))
                 }
             },

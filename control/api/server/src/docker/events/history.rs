@@ -28,8 +28,16 @@ const EVENT_HISTORY: Resource = Resource {
               `meshctl events --since 1m`",
 };
 
-/// The recorded events, and the state of the store after the last recorded change.
-type Snapshot = (Vec<FilterableEvent>, Store);
+/// The contents of the history.
+pub(super) struct Snapshot {
+    pub events: Vec<FilterableEvent>,
+    /// The state of the store after the last recorded change.
+    pub store: Store,
+    /// The time until which events other than those of tasks may be missing.
+    pub lost_until: Option<Timestamp>,
+    /// The time until which task events have been evicted.
+    pub tasks_lost_until: Option<Timestamp>,
+}
 
 /// A handle to the task that records a manager's cluster events. The task ends when all handles have been dropped or
 /// the store has stopped.
@@ -54,7 +62,12 @@ impl EventHistory {
                         None => return,
                     },
                     request = requests.recv() => match request {
-                        Some(reply) => drop(reply.send((recent.all(), source.store.clone()))),
+                        Some(reply) => drop(reply.send(Snapshot {
+                            events: recent.all(),
+                            store: source.store.clone(),
+                            lost_until: evicted_until(&recent.others).max(source.missed_until),
+                            tasks_lost_until: evicted_until(&recent.tasks),
+                        })),
                         None => return,
                     },
                 }
@@ -63,8 +76,7 @@ impl EventHistory {
         Self(handle)
     }
 
-    /// Returns the recorded events and the state of the store after the last recorded change. Returns `None` if the
-    /// store has stopped.
+    /// Returns the contents of the history, or `None` if the store has stopped.
     pub(super) async fn snapshot(&self) -> Option<Snapshot> {
         let (reply, snapshot) = oneshot::channel();
         self.0.send(reply).await.ok()?;
@@ -72,11 +84,20 @@ impl EventHistory {
     }
 }
 
+type Log = FairLog<String, Arc<FilterableEvent>, EVENTS_MAX>;
+
+/// Returns the time of the event that follows the newest evicted event of `log`.
+fn evicted_until(log: &Log) -> Option<Timestamp> {
+    let previous = std::iter::once(0).chain(log.after(0).map(|(sequence, _)| sequence));
+    let after_gaps = log.after(0).zip(previous).filter(|((sequence, _), previous)| *sequence > previous + 1);
+    after_gaps.map(|((_, item), _)| item.time()).max()
+}
+
 /// The most recent events, oldest first.
 #[derive(Default)]
 struct Recent {
-    tasks: FairLog<String, Arc<FilterableEvent>, EVENTS_MAX>,
-    others: FairLog<String, Arc<FilterableEvent>, EVENTS_MAX>,
+    tasks: Log,
+    others: Log,
 }
 
 impl Recent {
@@ -131,6 +152,7 @@ mod tests {
         let count_others = |events: &[FilterableEvent]| events.iter().filter(|item| !is_busy(item)).count();
         let mut recent = Recent::default();
         recent.extend(events.clone());
+        assert_eq!(evicted_until(&recent.others), None);
         recent.extend(
             events.iter().filter(|item| is_busy(item)).cycle().take(8 * EVENTS_MAX).cloned().collect(),
         );
@@ -138,6 +160,7 @@ mod tests {
             (recent.all().len(), count_others(&recent.all())),
             (2 * EVENTS_MAX, count_others(&events))
         );
+        assert!(evicted_until(&recent.others).is_some());
         assert!(mesh_process::limits::recent().iter().any(|limit| limit.owner == "service busy"));
     }
 }
