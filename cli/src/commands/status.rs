@@ -136,7 +136,13 @@ pub fn describe_problem(problem: &Problem, consequences_max: usize, now: Timesta
     let label = problem.severity.to_string().to_uppercase();
     let mut lines = vec![format!("{label:0$}{problem}", INDENT.len())];
     lines.extend((!problem.detail.is_empty()).then(|| format!("{INDENT}Error: {}", problem.detail)));
-    lines.extend(problem.consequences.iter().take(consequences_max).map(|it| format!("{INDENT}- {it}")));
+    lines.extend(
+        problem
+            .consequences
+            .iter()
+            .take(consequences_max)
+            .map(|it| format!("{INDENT}{}", problem.describe_consequence(it))),
+    );
     if let Some(more @ 1..) = problem.consequences.len().checked_sub(consequences_max) {
         lines.push(format!("{INDENT}- and {more} more; `meshctl doctor` lists them"));
     }
@@ -177,7 +183,10 @@ mod tests {
         let problem = |cause| Problem::new(ProblemKind::NodeDown, Severity::Critical, cause, "start it");
         let down = Problem {
             since: "2027-01-01T00:00:00Z".to_owned(),
-            consequences: vec![problem("is\ndown").of(SubjectKind::Service.named("shop_db"))],
+            consequences: vec![
+                problem("is\ndown").of(SubjectKind::Service.named("shop_db")),
+                problem("is a manager").of(SubjectKind::Node.named("n3")),
+            ],
             ..problem("is down").of(SubjectKind::Node.named("n3"))
         };
         let status = shop(vec![down]);
@@ -191,6 +200,7 @@ shop      4          1/2        critical   shop_web: https://shop.test
 
 CRITICAL  node n3: is down
           - service shop_db: is down
+          - is a manager
           First seen 2 minutes ago. Next: start it
 "
         );

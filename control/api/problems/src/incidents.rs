@@ -210,7 +210,7 @@ fn text(problem: &Problem, incidents: &[Incident]) -> String {
     let shown = new.iter().copied().chain(problem.consequences.iter().filter(|it| !new.contains(it)));
     let more = problem.consequences.len().saturating_sub(CONSEQUENCES_MAX);
     let mut lines = vec![cut(problem.to_string(), LINE_MAX.0)];
-    lines.extend(shown.take(CONSEQUENCES_MAX).map(|it| cut(format!("- {it}"), LINE_MAX.1)));
+    lines.extend(shown.take(CONSEQUENCES_MAX).map(|it| cut(problem.describe_consequence(it), LINE_MAX.1)));
     lines.extend((more > 0).then(|| format!("- and {more} more")));
     lines.push(cut(format!("Next: {}", problem.next), LINE_MAX.1));
     lines.join("\n")

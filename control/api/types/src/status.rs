@@ -227,6 +227,15 @@ impl Problem {
         std::iter::once(self).chain(&self.consequences)
     }
 
+    /// Returns the line that lists `consequence` below this problem. The line does not repeat the problem's subject.
+    pub fn describe_consequence(&self, consequence: &Self) -> String {
+        if consequence.subject == self.subject {
+            format!("- {}", consequence.cause)
+        } else {
+            format!("- {consequence}")
+        }
+    }
+
     /// Returns the severity of the worst of `problems`, or of their consequences, that is about `subject`. Ignores advice.
     pub fn worst(problems: &[Self], subject: &Subject) -> Option<Severity> {
         let all = problems.iter().flat_map(Self::with_consequences).filter(|it| it.subject == *subject);
