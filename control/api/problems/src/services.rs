@@ -7,9 +7,9 @@ use mesh_api::status::{Problem, ProblemKind as Kind, Severity, Subject, SubjectK
 use mesh_convert::service_status::counts;
 use mesh_convert::task::is_published;
 use mesh_core::Obstacle;
-use mesh_core::label::TRANSLATE_IPV6;
+use mesh_core::label::{PROTOCOL, TRANSLATE_IPV6};
 use mesh_core::object::{
-    CanaryStage, ContainerStatus, Health, ScheduleStatus, Service, TaskCause, UpdateState,
+    CanaryStage, ContainerStatus, Health, LISTENING_MAX, ScheduleStatus, Service, TaskCause, UpdateState,
 };
 use mesh_core::rollout::{Completion, Failure, Observer, State};
 use mesh_core::spec::ServiceMode;
@@ -47,6 +47,7 @@ pub fn find(store: &Store, service: &Service, now: Timestamp) -> Vec<Finding> {
         found.extend(check.failed_update().or_else(|| check.stuck_update()));
         found.extend(check.health());
         found.extend(check.routes());
+        found.extend(unused_protocol(store, service));
     }
     found
 }
@@ -71,6 +72,19 @@ pub fn ipv4_only(facts: &Facts) -> Vec<Finding> {
 fn servers<'a>(store: &'a Store, service: &Service) -> Vec<&'a ContainerStatus> {
     let serving = store.service_tasks(service.id).filter(|task| replicas::serves(store, task));
     serving.filter_map(|task| task.status.container.as_ref()).filter(|it| !it.listening.is_empty()).collect()
+}
+
+/// Returns advice if the tasks of `service` listen, but none does so on a port in its [`PROTOCOL`] label.
+fn unused_protocol(store: &Store, service: &Service) -> Option<Finding> {
+    let servers = servers(store, service);
+    let is_unused = |port: &&u16| {
+        servers.iter().all(|it| it.listening.len() < LISTENING_MAX && !it.listening.contains(*port))
+    };
+    let port = service.spec.labels.parsed().protocols.keys().find(is_unused)?;
+    let ports: Vec<_> = servers.first()?.listening.iter().take(LISTED_MAX).map(ToString::to_string).collect();
+    let cause = format!("{PROTOCOL} names port {port}, on which no task listens");
+    let next = format!("name one of the tasks' own ports in the label: {}", ports.join(", "));
+    Some(Problem::new(Kind::Label, Advice, cause, next).of(subject(service)).into())
 }
 
 /// Returns the advice of `meshctl doctor` about the servers that have no health check.

@@ -1,9 +1,9 @@
 use std::sync::Arc;
 
 use mesh_core::object::{ContainerStatus, Health, TaskState};
-use mesh_core::spec::{FailureAction, RestartCondition, ServiceMode, UpdateOrder};
+use mesh_core::spec::{FailureAction, NetworkAttachment, RestartCondition, ServiceMode, UpdateOrder};
 use mesh_core::store::{Change, Delta};
-use mesh_core::testing::Behaviour;
+use mesh_core::testing::{Behaviour, network_spec};
 
 use super::*;
 
@@ -181,8 +181,10 @@ fn runtime_error_is_only_in_the_detail() {
 }
 
 /// Returns the facts of a cluster in which the only task of `spec` has `health`, and listens on `ports`.
-fn with_server(spec: ServiceSpec, health: Health, ports: &[u16]) -> Facts {
+fn with_server(mut spec: ServiceSpec, health: Health, ports: &[u16]) -> Facts {
     let mut cluster = VirtualCluster::new(1, 1);
+    let network = cluster.create_network(network_spec("net")).unwrap();
+    spec.task.networks.push(NetworkAttachment { network, aliases: Vec::new() });
     let id = start(&mut cluster, spec);
     let (old, mut facts) = (cluster.live(id).remove(0), facts(&cluster));
     let (mut new, listening) = (old.clone(), ports.iter().copied().collect());
@@ -199,4 +201,13 @@ fn server_without_health_check_is_advice() {
     };
     assert!(advice(Health::None, &[80]).unwrap().cause.ends_with("no health check: web"));
     assert_eq!([advice(Health::Healthy, &[80]), advice(Health::None, &[])], [None, None]);
+}
+
+#[test]
+fn protocol_of_unused_port_is_advice() {
+    let mut spec = service_spec("web", 1);
+    spec.labels.extend([(mesh_core::label::PROTOCOL.to_owned(), "80/http".to_owned())]);
+    let listed = |ports: &[u16]| outline(&list(&with_server(spec.clone(), Health::None, ports)));
+    assert_eq!(listed(&[8080]), ["advice service web label"]);
+    assert_eq!([listed(&[80, 8080]), listed(&[])].concat(), [""; 0]);
 }
