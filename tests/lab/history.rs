@@ -76,6 +76,8 @@ fn crashes_are_found_after_task_history_has_dropped_them() {
         (output.stdout + &output.stderr).contains(&format!("web.1.{task}@n3 "))
     };
     assert!(crashed.iter().all(|task| shows(&["--since", "1h"], task)), "{:?}", logs(&["--since", "1h"]));
+    let of_slot = lab.ctl(&["logs", "--no-trunc", "--since", "1h", "web.1"]);
+    assert!(format!("{of_slot:?}").contains(&format!("web.1.{}@n3 ", crashed[0])), "{of_slot:?}");
     assert!(!shows(&[], &crashed[0]) && !shows(&["--since", "0s"], &crashed[0]));
 
     let format = "{{with .Actor.Attributes}}{{.task}} {{.node}} {{.exitCode}}{{end}}";

@@ -51,7 +51,7 @@ pub struct LogFlags {
     #[arg(short, long)]
     follow: bool,
     /// Show logs since a timestamp (such as 2026-01-31T12:00:00Z or a Unix time in seconds) or a relative time (such as
-    /// 10m). For a service or stack, this includes tasks that are no longer in the task history
+    /// 10m). For a stack, a service or a slot such as web.1, this includes tasks that are no longer in the task history
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
     /// Show logs before this time (same formats as --since)
@@ -163,17 +163,37 @@ fn container_logs_path(args: &LogsArgs) -> String {
     format!("/containers/{}/logs?", percent_encode(&args.target))
 }
 
-/// Looks up the target as a service, then as a task, and returns the API path for its logs.
+/// Looks up the target as a service, then as a task, and returns the API path for its logs. With `--since`, the target
+/// can also be `SERVICE.SLOT`, which then stands for all tasks of that slot.
 async fn find_logs_path(args: &LogsArgs, client: &Client) -> Result<String, CliError> {
     let name = percent_encode(&args.target);
     let of = async |kind: &str| {
         let found = client.http().get::<serde_json::Value>(&format!("/{kind}/{name}")).await;
         found.map(|_| args.flags.path(&format!("/{kind}/{name}")))
     };
-    match of("services").await {
+    let found = match of("services").await {
         Err(error) if error.is_not_found() => of("tasks").await,
         found => found,
+    };
+    match (
+        found,
+        args.target.split_once('.').filter(|(service, slot)| !service.is_empty() && !slot.is_empty()),
+    ) {
+        (Err(error), Some((service, slot))) if error.is_not_found() && args.flags.since.is_some() => {
+            let service = client.service(service).await?.id;
+            Ok(format!(
+                "{}slot={}&",
+                args.flags.path(&format!("/services/{service}")),
+                find_slot(slot, client).await?
+            ))
+        }
+        (found, _) => found,
     }
+}
+
+/// Returns the slot that the `SLOT` of `SERVICE.SLOT` names. That is a number, or for a global service a node's ID.
+async fn find_slot(slot: &str, client: &Client) -> Result<String, CliError> {
+    Ok(if slot.parse::<u64>().is_ok() { slot.to_owned() } else { client.node(slot).await?.id })
 }
 
 struct Reader<'a> {

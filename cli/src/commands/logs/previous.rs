@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use mesh_api::engine::filter::Filters;
 use mesh_api::engine::task::Task;
 
-use super::{LogFlags, LogsArgs, print};
+use super::{LogFlags, LogsArgs, find_slot, print};
 use crate::client::{Client, percent_encode};
 use crate::error::CliError;
 use crate::output::Output;
@@ -39,9 +39,7 @@ async fn history(target: &str, client: &Client) -> Result<Vec<Task>, CliError> {
     let (service, slot, before) = match (task, target.split_once('.')) {
         (Ok(task), _) => (task.service_id.clone(), task.slot_name(), created(&task)),
         (Err(error), Some((service, slot))) if error.is_not_found() => {
-            let slot =
-                if slot.parse::<u64>().is_ok() { slot.to_owned() } else { client.node(slot).await?.id };
-            (service.to_owned(), slot, Timestamp::MAX)
+            (service.to_owned(), find_slot(slot, client).await?, Timestamp::MAX)
         }
         (Err(error), _) => return Err(error),
     };

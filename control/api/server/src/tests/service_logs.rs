@@ -189,6 +189,8 @@ async fn retained_logs_of_service_are_read_on_request() {
     let (lines, failure) = read(&client, &format!("{path}&retained=1")).await;
     assert_eq!((lines.len(), failure), (2, None));
     assert!(lines[1].ends_with(&format!("task.id={removed},slot=4 a")), "{lines:?}");
+    assert_eq!(read(&client, &format!("{path}&retained=1&slot=4")).await.0, lines[1..]);
+    assert_eq!(read(&client, &format!("{path}&retained=1&slot={}", task.slot)).await.0, lines[..1]);
 
     retained.lock().unwrap()[1].slot = "\u{1b}[2J".to_owned();
     let (lines, failure) = read(&client, &format!("{path}&retained=1")).await;

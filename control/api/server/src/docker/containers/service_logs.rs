@@ -77,13 +77,11 @@ pub async fn of_service(
 ) -> Result<Response, ApiError> {
     let store = api.cluster.manager()?.store();
     let service = store.find_service(&id).map_err(Refusal::from)?;
-    collect(
-        &api,
-        Scope::Service(service.id),
-        service.spec.task.container.options.tty,
-        Owner::of(&headers),
-        &params,
-    )
+    let scope = match params.text("slot") {
+        "" => Scope::Service(service.id),
+        slot => Scope::Slot(service.id, slot.to_owned()),
+    };
+    collect(&api, scope, service.spec.task.container.options.tty, Owner::of(&headers), &params)
 }
 
 /// Handles `GET /tasks/ID/logs`.
@@ -104,7 +102,8 @@ pub async fn of_task(
 /// response is always multiplexed.
 ///
 /// - `retained`: if true, includes the logs that the nodes still have of tasks that are no longer in the task history.
-///   Their `details` include `slot`. `GET /services/ID/logs` has this parameter too.
+///   Their `details` include `slot`. `GET /services/ID/logs` has this parameter too, and the parameter `slot`, which
+///   selects the tasks of one slot. The slot of a global service is a node's ID.
 pub async fn of_stack(
     State(api): State<ClusterApi>,
     Path(name): Path,
@@ -117,11 +116,13 @@ pub async fn of_stack(
     collect(&api, Scope::Stack(name), false, Owner::of(&headers), &params)
 }
 
-/// The stack, service or task whose logs are requested.
+/// The stack, service, slot or task whose logs are requested.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Scope {
     Stack(String),
     Service(ServiceId),
+    /// The tasks of a service that have this slot in their names.
+    Slot(ServiceId, String),
     Task(TaskId),
 }
 
@@ -142,15 +143,28 @@ impl Scope {
                 .flat_map(|id| Self::Service(id).sources(store))
                 .collect(),
             Self::Service(id) => store.service_tasks(id).filter_map(|task| source(task)).collect(),
+            Self::Slot(id, _) => {
+                let is_wanted =
+                    |task: &Task| task.slot_name().rsplit('.').next().is_some_and(|it| self.has_slot(it));
+                store
+                    .service_tasks(id)
+                    .filter(|task| is_wanted(task))
+                    .filter_map(|task| source(task))
+                    .collect()
+            }
             Self::Task(id) => store.task(id).and_then(|task| source(task)).into_iter().collect(),
         }
     }
 
-    /// Returns the services whose logs are requested as a whole.
+    fn has_slot(&self, slot: &str) -> bool {
+        !matches!(self, Self::Slot(_, wanted) if wanted != slot)
+    }
+
+    /// Returns the services whose retained logs can be requested.
     fn services(&self, store: &Store) -> BTreeSet<ServiceId> {
         match self {
             Self::Stack(name) => store.stack_services(name).map(|service| service.id).collect(),
-            Self::Service(id) => BTreeSet::from([*id]),
+            Self::Service(id) | Self::Slot(id, _) => BTreeSet::from([*id]),
             Self::Task(_) => BTreeSet::new(),
         }
     }
@@ -160,7 +174,7 @@ impl Scope {
     fn can_gain_tasks(&self, store: &Store) -> bool {
         match self {
             Self::Stack(name) => store.stack_services(name).map(|service| service.id).next().is_some(),
-            Self::Service(id) => store.service(*id).is_some(),
+            Self::Service(id) | Self::Slot(id, _) => store.service(*id).is_some(),
             Self::Task(_) => false,
         }
     }
@@ -314,7 +328,11 @@ impl Collector {
             };
             match list {
                 Ok(logs) => {
-                    sources.extend(logs.into_iter().filter(|log| store.task(log.task).is_none()).map(source));
+                    sources.extend(
+                        logs.into_iter()
+                            .filter(|log| store.task(log.task).is_none() && self.scope.has_slot(&log.slot))
+                            .map(source),
+                    );
                 }
                 Err(error) => failures.push(Failure { host: store.hostname(node), error }),
             }
