@@ -15,6 +15,8 @@ use crate::nodes;
 
 /// Time that a task may take to become ready, in addition to its start period. It includes the download of the image.
 const STARTUP_MAX: Duration = Duration::from_mins(5);
+/// Time for which a replacement may take to become ready while no task of its service serves.
+const OUTAGE_MAX: Duration = Duration::from_secs(30);
 /// Time for which a new task may wait for a node, as it does while the leader places its new volumes.
 const PLACEMENT_MAX: Duration = Duration::from_secs(2);
 /// Number of failures of one replica that make a crash loop.
@@ -166,17 +168,30 @@ impl<'a> Replica<'a> {
         };
         let stuck = self.live().rfind(is_stuck).map(|task| describe(store, task));
         let lost = self.live().filter_map(|task| store.down_node(task)).map(|node| nodes::subject(node));
-        let mut fault = stuck.or_else(|| self.overdue(now))?;
+        let mut fault = stuck.or_else(|| self.slow_start(now))?;
         fault.causes.extend(lost);
         Some(fault)
     }
 
-    fn overdue(&self, now: Timestamp) -> Option<Fault> {
-        let task = self.live().next_back().filter(|it| it.status.state < TaskState::Running)?;
+    fn starting(&self) -> Option<&'a Task> {
+        self.live().next_back().filter(|it| it.status.state < TaskState::Running)
+    }
+
+    fn slow_start(&self, now: Timestamp) -> Option<Fault> {
+        let task = self.starting()?;
         let container = &task.spec.container;
         let granted =
             container.health.start_period.max(container.label_values().start_grace).unwrap_or_default();
-        let limit = STARTUP_MAX.saturating_add(granted);
+        self.overdue(task, STARTUP_MAX.saturating_add(granted), now)
+    }
+
+    /// Returns the fault of a replica that has served before, and whose replacement is not ready soon. Call this if the
+    /// service is down. A start period keeps the task alive, but does not make the outage acceptable.
+    pub fn slow_replacement(&self, now: Timestamp) -> Option<Fault> {
+        self.overdue(self.starting().filter(|task| task.succession.is_some())?, OUTAGE_MAX, now)
+    }
+
+    fn overdue(&self, task: &Task, limit: Duration, now: Timestamp) -> Option<Fault> {
         let is_moving = self.store.volumes_of(task).is_some_and(|set| set.transfer.is_some());
         (now.since(task.meta.created_at.max(task.start_at)) > limit && !is_moving).then(|| {
             let limit = human_duration(i64::try_from(limit.as_secs()).unwrap_or(i64::MAX)).to_lowercase();

@@ -129,6 +129,7 @@ impl Check<'_> {
     }
 
     fn health(&self) -> Option<Finding> {
+        let (serving, desired) = (self.serving(), counts(self.service, self.store).desired_tasks);
         let faulty = |replica: &Replica<'_>| {
             let is_lost = |fault: &Fault| !replica.serves() || !fault.causes.is_empty();
             let obstacle = replica.obstacle(self.now).filter(is_lost);
@@ -136,8 +137,8 @@ impl Check<'_> {
                 .or_else(|| replica.crash_loop(self.now))
                 .or_else(|| replica.crash().filter(|_| !replica.serves()))
                 .or_else(|| replica.abandoned())
+                .or_else(|| replica.slow_replacement(self.now).filter(|_| serving == 0))
         };
-        let (serving, desired) = (self.serving(), counts(self.service, self.store).desired_tasks);
         let given_up = self.given_up().filter(|_| (serving as u64) < desired);
         let summary = format!("{serving} of {desired} replicas are running");
         let fault = match (given_up.or_else(|| self.replicas.iter().find_map(faulty)), self.state()) {

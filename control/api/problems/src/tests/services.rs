@@ -97,6 +97,20 @@ fn unplaced_task_and_slow_start_name_their_cause() {
 }
 
 #[test]
+fn slow_replacement_is_critical_if_no_task_serves() {
+    for (replicas, expected) in [(1, &["critical service web service-unhealthy"][..]), (2, &[])] {
+        let mut cluster = VirtualCluster::new(2, 1);
+        cluster.set_image_behaviour(BAD, Behaviour { step: seconds(3600), ..Behaviour::default() });
+        let id = start(&mut cluster, service_spec("web", replicas));
+        cluster.update_service(id, |spec| spec.task.container.image = BAD.to_owned()).unwrap();
+        cluster.run_for(seconds(20));
+        assert_eq!(listed(&cluster), [""; 0]);
+        cluster.run_for(seconds(20));
+        assert_eq!(listed(&cluster), expected);
+    }
+}
+
+#[test]
 fn failed_update_comes_before_its_replicas() {
     for (action, expected) in [
         (FailureAction::Pause, "warning service web rollout > service web"),
