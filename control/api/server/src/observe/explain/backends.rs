@@ -134,7 +134,10 @@ impl<'a> Explainer<'a> {
             let health = backend.task.status.container.as_ref().map(|it| it.health);
             health == Some(Health::Healthy) && self.store.down_node(backend.task).is_none()
         });
-        self.checks.push(response::judge(service, &counts, is_healthy));
+        self.checks.push(match backends.iter().find(|(backend, _)| backend.task.is_last_resort()) {
+            Some((backend, _)) => response::last_resort(service, &backend.task.name()),
+            None => response::judge(service, &counts, is_healthy),
+        });
         self.checks.extend(listeners);
         Ok(())
     }

@@ -23,6 +23,12 @@ pub fn judge(service: &str, traffic: &Counts, is_healthy: bool) -> ConnectionChe
     }
 }
 
+/// Returns the check for a `service` whose backend `task` gets connections although it is not ready.
+pub fn last_resort(service: &str, task: &str) -> ConnectionCheck {
+    let detail = format!("{task} is not ready, and gets connections only because no task of {service} is");
+    finding(CheckStatus::Degraded, "response", detail, format!("meshctl service ps --no-trunc {service}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
