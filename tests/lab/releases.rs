@@ -71,14 +71,25 @@ fn volume_of_image_keeps_its_data_and_prevents_automatic_rollback() {
     let dir = tempfile::tempdir().unwrap();
     crate::docker::copy_program("/usr/bin/busybox", &dir.path().join("root"));
     let script = r#"tar -C root -c . | meshctl image import - db:1 -c 'VOLUME /data' -c 'ENTRYPOINT ["/usr/bin/busybox"]'
-        echo 'services: {db: {image: "db:1", init: true, ports: ["8080:80"], working_dir: /data, command: [sh, -c, $RUN]}}' >compose.yaml
+        echo 'services: {db: {image: "${IMAGE:-db:1}", init: true, ports: ["8080:80"], working_dir: /data, command: [sh, -c, $RUN]}}' >compose.yaml
         for word in one two; do RUN="echo $word >>index.html; exec busybox httpd -f" meshctl stack deploy s; done"#;
     lab.shell(&dir, script).ok();
     assert_eq!(lab.client(|| fetch(on(1, 8080))).unwrap(), "one\ntwo\n");
     let failed = lab.shell(&dir, "RUN=false meshctl stack deploy s");
     assert!(failed.code == 1 && failed.stderr.contains("update paused"), "{failed:?}");
+    assert!(failed.stdout.contains("its only task stops first"), "{failed:?}");
     lab.must("stack rollback s");
     assert_eq!(lab.client(|| fetch(on(1, 8080))).unwrap(), "one\ntwo\ntwo\n");
+
+    let assert_refused = |script: &str| {
+        let (serving, refused) = (task_ids(&lab, "s_db"), lab.shell(&dir, script));
+        assert!(refused.code == 1 && refused.stderr.contains("which no node has"), "{refused:?}");
+        assert_eq!(task_ids(&lab, "s_db"), serving);
+    };
+    let mistyped = "IMAGE=db:11 RUN=true meshctl stack deploy s";
+    assert_refused(mistyped);
+    lab.shell(&dir, &format!("{mistyped} --resolve-image never --detach; meshctl stack rollback s")).ok();
+    assert_refused("meshctl stack rollback --to 5 s");
 }
 
 #[test]

@@ -27,6 +27,7 @@ pub fn describe_effect(effect: ServiceEffect) -> Option<&'static str> {
         ServiceEffect::Created | ServiceEffect::Unchanged => return None,
         ServiceEffect::KeepsTasks => "no task is replaced",
         ServiceEffect::ReplacesTasks => "its tasks are replaced",
+        ServiceEffect::Interrupts => "its only task stops first, so it is down until the new one is ready",
         ServiceEffect::RunsJob => "the job runs again",
         ServiceEffect::RetriesJob => "the job has failed and runs again",
         ServiceEffect::RestartsTasks => "its failed tasks start again",

@@ -184,8 +184,12 @@ fn notes(rollout: &Rollout<'_>, service: &Service, store: &Store) -> Vec<String>
     let is_unready = tasks.any(|it| it.status.state == TaskState::Starting && !it.status.err.is_empty());
     let grace = service.spec.task.container.labels.get(START_GRACE).filter(|_| is_unready);
     let name = &service.spec.name;
-    let health = grace
-        .map(|it| format!("startup: a task has at least {it} to become ready; see `meshctl logs {name}`"));
+    let is_down =
+        service.update.is_some() && store.service_tasks(service.id).all(|it| !it.accepts_connections());
+    let outage = if is_down { "; no task is ready meanwhile, and you can roll back now" } else { "" };
+    let health = grace.map(|it| {
+        format!("startup: a task has at least {it} to become ready{outage}; see `meshctl logs {name}`")
+    });
     let awaited = rollout.awaited.as_ref().filter(|_| rollout.state == State::InProgress);
     let dependency = awaited.map(|it| match store.dependency_cause(service, it) {
         Some(cause) => format!("dependency: {} {cause}", it.service),

@@ -127,6 +127,13 @@ pub(super) fn order(service: &Service) -> UpdateOrder {
     config(service).order
 }
 
+impl Service {
+    /// Returns whether the current update or rollback stops each old task before it starts the new one.
+    pub fn stops_first(&self) -> bool {
+        order(self) == UpdateOrder::StopFirst
+    }
+}
+
 /// Returns how long a rolling update watches a new task for failures. This is the longer of the configured monitor
 /// period and the delay between updating tasks.
 pub(crate) fn monitor_period(config: &UpdateConfig) -> Duration {

@@ -169,8 +169,8 @@ pub struct PlannedService {
     pub effect: ServiceEffect,
 }
 
-/// The effect of a deployment on a service: `Created`, `Unchanged`, `KeepsTasks`, `ReplacesTasks`, `RunsJob`,
-/// `RetriesJob`, `RestartsTasks` or `ContinuesUpdate`.
+/// The effect of a deployment on a service: `Created`, `Unchanged`, `KeepsTasks`, `ReplacesTasks`, `Interrupts`,
+/// `RunsJob`, `RetriesJob`, `RestartsTasks` or `ContinuesUpdate`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServiceEffect {
     Created,
@@ -181,6 +181,8 @@ pub enum ServiceEffect {
     KeepsTasks,
     /// A rolling update replaces tasks.
     ReplacesTasks,
+    /// The service's only task stops before its replacement starts.
+    Interrupts,
     /// The job runs again.
     RunsJob,
     /// The job is unchanged, but runs again because it has failed.

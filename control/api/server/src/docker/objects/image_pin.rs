@@ -169,6 +169,20 @@ async fn resolve(
     }
 }
 
+/// Fails with the registry's error unless a node or the registry can supply `image` to a task.
+pub async fn check_available(
+    api: &ClusterApi,
+    image: &str,
+    login: Option<Login>,
+) -> Result<(), RuntimeError> {
+    let Some((clients, store)) = nodes(api).filter(|_| !is_built_in(image)) else { return Ok(()) };
+    let references = Vec::from_iter(normalize(image));
+    if image_finder::locate(&clients, &store, references).await.images.is_empty() {
+        query_registry(image, login).await?;
+    }
+    Ok(())
+}
+
 /// Returns the newest image named `reference` that is stored on any manager.
 pub async fn find(api: &ClusterApi, reference: &str) -> Option<FoundImage> {
     let (clients, store) = nodes(api)?;

@@ -12,9 +12,9 @@ use mesh_convert::{content, network, service};
 use mesh_core::command::stack::{Deployment, Effect, Options, Plan, Problem, deployer};
 use mesh_core::command::{Refusal, create_network, set_attachable, share_volume};
 use mesh_core::id::{ConfigKind, SecretKind};
-use mesh_core::object::Member;
+use mesh_core::object::{Member, Task};
 use mesh_core::secret::SecretString;
-use mesh_core::spec::ServiceSpec as Spec;
+use mesh_core::spec::{ServiceMode, ServiceSpec as Spec};
 use mesh_core::store::{ContentKind, Store, Transaction};
 use mesh_core::version::NeedsUpgrade;
 use mesh_rpc::clock::now;
@@ -28,7 +28,7 @@ use crate::cluster::change::{check_own_certificates, commit};
 use crate::cluster::{ClusterApi, audit};
 use crate::docker::DockerApi;
 use crate::docker::registries::parse_login;
-use crate::error::ApiError;
+use crate::error::{ApiError, conflict};
 use crate::http::extract::{IsDeployer, Json, Params, Path};
 
 /// Maximum number of images that one request looks up at the same time.
@@ -75,7 +75,11 @@ pub async fn deploy(
             stack_images::check_origin(&node, &store, stack, wanted.image(), login_of(&image.login)).await?;
         }
     }
-    let plan = commit(replicated.as_ref(), |store, _| resolved.build(store).map_err(|it| it.error)).await?;
+    let build = |store: &Store| resolved.build(store).map_err(|it| it.error);
+    check_images(&api, &store, &build(&store)?.1, &resolved.unchecked_images).await?;
+    let plan =
+        commit(replicated.as_ref(), |store, _| build(store).map(|(shown, plan)| (shown, plan.transaction)))
+            .await?;
     if *is_deployer && let Err(error) = stack_images::prune(&node, stack, 0).await {
         tracing::warn!(%error, stack, "cannot remove the stack's old images");
     }
@@ -97,14 +101,53 @@ pub async fn rollback(
 ) -> Result<JsonResponse<StackPlan>, ApiError> {
     let to = params.number("to")?.map(|number| u32::try_from(number).unwrap_or(u32::MAX));
     let options = options(stack, role, &request)?;
-    let plan = commit(api.cluster.manager()?.as_ref(), |store, entropy| {
-        let plan = Deployment::new(store, &options, now(), entropy)
+    let build = |store: &Store| {
+        let mut entropy = SystemEntropy;
+        Deployment::new(store, &options, now(), &mut entropy)
             .roll_back(to)
-            .map_err(|it| Rejection::of(it).error)?;
-        Ok((show_plan(store, &plan), plan.transaction))
+            .map_err(|it| Rejection::of(it).error)
+    };
+    let replicated = api.cluster.manager()?;
+    let store = replicated.read().await?;
+    check_images(&api, &store, &build(&store)?, &[]).await?;
+    let plan = commit(replicated.as_ref(), |store, _| {
+        build(store).map(|plan| (show_plan(store, &plan), plan.transaction))
     })
     .await?;
     Ok(JsonResponse(plan))
+}
+
+/// Fails if `plan` would stop a running task for a replacement whose image neither a node nor its registry has. Skips
+/// the services named in `unchecked`.
+async fn check_images(
+    api: &ClusterApi,
+    before: &Store,
+    plan: &Plan,
+    unchecked: &[String],
+) -> Result<(), ApiError> {
+    for (name, effect) in &plan.services {
+        let name = name.as_str();
+        let Some((old, new)) = before.service_by_name(name).zip(plan.store.service_by_name(name)) else {
+            continue;
+        };
+        let image = &new.spec.task.container.image;
+        let runs_other_image =
+            |task: &Task| task.accepts_connections() && task.spec.container.image != *image;
+        if *effect == Effect::ReplacesTasks
+            && new.stops_first()
+            && before.service_tasks(old.id).any(|task| runs_other_image(task))
+            && unchecked.iter().all(|it| it != name)
+            && let Err(error) =
+                image_pin::check_available(api, image, login_of(&new.spec.registry_login)).await
+        {
+            let message = format!(
+                "service {name}: its running tasks would stop for image {image}, which no node has and no registry \
+                 supplies ({error}); nothing was changed. Correct the image's name, or load or build the image"
+            );
+            return Err(conflict(message));
+        }
+    }
+    Ok(())
 }
 
 fn options(
@@ -162,6 +205,8 @@ struct Resolved {
     options: Options,
     /// One entry for each service.
     images: Vec<ResolvedImage>,
+    /// The services whose images the client does not want to be looked up.
+    unchecked_images: Vec<String>,
 }
 
 struct ResolvedImage {
@@ -193,6 +238,7 @@ impl Resolved {
             ));
         }
         let mut lookups = Vec::new();
+        let mut unchecked_images = Vec::new();
         for wanted in &mut request.services {
             if options.is_deployer {
                 // The lookup must use neither another service's credentials nor a registry of the deployer's choice.
@@ -207,6 +253,7 @@ impl Resolved {
                 }
             }
             let lookup = request.images.remove(&wanted.name).unwrap_or_default();
+            unchecked_images.extend((!lookup.resolve).then(|| wanted.name.clone()));
             let current = store.service_by_name(&wanted.name).map(|it| &it.spec);
             let given = lookup.registry_auth.as_ref().map(|text| parse_login(&text.0)).transpose()?.flatten();
             let given = given.map(|login| stored_login(&login.for_image(wanted.image())));
@@ -219,11 +266,11 @@ impl Resolved {
             });
         }
         let images = stream::iter(lookups).buffered(LOOKUPS_MAX).collect().await;
-        Ok(Self { request, options, images })
+        Ok(Self { request, options, images, unchecked_images })
     }
 
-    fn build(&self, store: &Store) -> Result<(StackPlan, Transaction), Box<Rejection>> {
-        let Self { request, options, images } = self;
+    fn build(&self, store: &Store) -> Result<(StackPlan, Plan), Box<Rejection>> {
+        let Self { request, options, images, .. } = self;
         let entropy = &mut SystemEntropy;
         let mut deployment = Deployment::new(store, options, now(), entropy);
         let mut add = |kind, name: &str, command: &dyn Fn(&Store) -> Result<Transaction, ApiError>| {
@@ -258,7 +305,7 @@ impl Resolved {
             .map_err(|error| Rejection::new("stack", "", error))?;
         let mut shown = StackPlan { secrets, configs, ..show_plan(store, &plan) };
         shown.warnings.extend(images.iter().filter_map(|it| it.pinned.warning.clone()));
-        Ok((shown, plan.transaction))
+        Ok((shown, plan))
     }
 }
 
@@ -334,6 +381,11 @@ fn show_plan(before: &Store, plan: &Plan) -> StackPlan {
                 Effect::Created => ServiceEffect::Created,
                 Effect::Unchanged => ServiceEffect::Unchanged,
                 Effect::KeepsTasks => ServiceEffect::KeepsTasks,
+                Effect::ReplacesTasks
+                    if new.stops_first() && new.spec.mode == (ServiceMode::Replicated { replicas: 1 }) =>
+                {
+                    ServiceEffect::Interrupts
+                }
                 Effect::ReplacesTasks => ServiceEffect::ReplacesTasks,
                 Effect::RunsJob => ServiceEffect::RunsJob,
                 Effect::RetriesJob => ServiceEffect::RetriesJob,
