@@ -133,7 +133,7 @@ async fn volume(args: RestoreArgs, client: &Client, output: &mut Output) -> Resu
 async fn cluster(args: RestoreArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     if client.info().await?.swarm.local_node_state != "inactive" {
         return Err(CliError::Failed(
-            "this node is already in a cluster; restore the cluster on a new machine".to_owned(),
+            "this node is already in a cluster; restore the cluster on a new machine, or run `meshctl swarm leave` first".to_owned(),
         ));
     }
     let repository = args.access.read(args.name, false, output)?;
