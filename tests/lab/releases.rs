@@ -53,6 +53,9 @@ fn bad_releases_lose_no_request() {
             assert!(failed.stderr.contains(&format!("site_web runs revision {last}\n")), "{failed:?}");
             assert!(failed.stderr.contains(&format!("the stack is back at revision {last}.")), "{failed:?}");
         }
+        let mistyped =
+            "sed -i 's/image: busybox/image: nosuch, pull_policy: never/' compose.yaml; meshctl stack deploy";
+        assert!(lab.shell(&dir, mistyped).stderr.contains("which no node has"));
         assert_eq!(task_ids(&lab, "site_web"), serving);
         lab.shell(&dir, "meshctl stack rollback; meshctl stack rollback").ok();
         assert_eq!(page(), (last - 1).to_string());

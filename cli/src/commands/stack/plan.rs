@@ -221,6 +221,7 @@ impl Deployment {
             let lookup = ImageLookup {
                 resolve: resolve != ResolveImage::Never,
                 refresh: resolve == ResolveImage::Always,
+                assume_available: default == ResolveImage::Never,
                 registry_auth: login.map(|login| Base64(login.to_header())),
             };
             self.lookups.insert(spec.name.clone(), lookup);

@@ -147,6 +147,16 @@ impl Inventory {
         Self { lists, silent }
     }
 
+    /// Returns whether a node, which may be a worker, stores the image with the normalized name `reference`.
+    pub fn has(&self, reference: &str) -> bool {
+        let mut located = [LocatedImage { reference: reference.to_owned(), ..LocatedImage::default() }];
+        for (node, _, stored) in &self.lists {
+            // Nothing is fetched because of the result, so a worker's tag counts like a manager's.
+            add_copies(&mut located, *node, Role::Manager, stored);
+        }
+        located.iter().any(|it| it.is_from_registry || !it.node_ids.is_empty())
+    }
+
     /// Returns the source of the image with the normalized name `reference`.
     pub fn source(&self, reference: &str) -> ImageSource {
         let mut located = LocatedImage { reference: reference.to_owned(), ..LocatedImage::default() };

@@ -53,6 +53,8 @@ pub struct ImageLookup {
     pub resolve: bool,
     /// Whether to give up the service's digest even if the image's name is unchanged.
     pub refresh: bool,
+    /// Whether to replace running tasks even if neither a node nor the registry seems to have the image.
+    pub assume_available: bool,
     /// Registry credentials in the format of the `X-Registry-Auth` header. Without them, the service keeps its own.
     pub registry_auth: Option<Base64>,
 }

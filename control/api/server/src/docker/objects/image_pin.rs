@@ -16,7 +16,7 @@ use mesh_core::id::NodeId;
 use mesh_core::image::normalize;
 use mesh_core::spec::{Role, ServiceSpec as Spec};
 use mesh_core::store::Store;
-use mesh_manager::image_finder::{self, FoundImage};
+use mesh_manager::image_finder::{self, FoundImage, Inventory};
 use mesh_manager::node_clients::NodeClients;
 use mesh_runtime::error::RuntimeError;
 use mesh_runtime::images::registries::{Login, may_be_local};
@@ -176,8 +176,8 @@ pub async fn check_available(
     login: Option<Login>,
 ) -> Result<(), RuntimeError> {
     let Some((clients, store)) = nodes(api).filter(|_| !is_built_in(image)) else { return Ok(()) };
-    let references = Vec::from_iter(normalize(image));
-    if image_finder::locate(&clients, &store, references).await.images.is_empty() {
+    let Ok(reference) = normalize(image) else { return Ok(()) };
+    if !Inventory::read(&clients, &store).await.has(&reference) {
         query_registry(image, login).await?;
     }
     Ok(())

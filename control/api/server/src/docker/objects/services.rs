@@ -68,7 +68,7 @@ fn image_lookup(params: &Params) -> ImageLookup {
     ImageLookup {
         resolve: !params.flag("noResolveImage"),
         refresh: params.flag("refreshImage"),
-        registry_auth: None,
+        ..ImageLookup::default()
     }
 }
 

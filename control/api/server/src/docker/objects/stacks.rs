@@ -117,8 +117,8 @@ pub async fn rollback(
     Ok(JsonResponse(plan))
 }
 
-/// Fails if `plan` would stop a running task for a replacement whose image neither a node nor its registry has. Skips
-/// the services named in `unchecked`.
+/// Fails if `plan` would replace a running task by one whose image neither a node nor its registry has. Even a start-first
+/// update can stop the old task first, to make room. Skips the services named in `unchecked`.
 async fn check_images(
     api: &ClusterApi,
     before: &Store,
@@ -134,14 +134,13 @@ async fn check_images(
         let runs_other_image =
             |task: &Task| task.accepts_connections() && task.spec.container.image != *image;
         if *effect == Effect::ReplacesTasks
-            && new.stops_first()
             && before.service_tasks(old.id).any(|task| runs_other_image(task))
             && unchecked.iter().all(|it| it != name)
             && let Err(error) =
                 image_pin::check_available(api, image, login_of(&new.spec.registry_login)).await
         {
             let message = format!(
-                "service {name}: its running tasks would stop for image {image}, which no node has and no registry \
+                "service {name}: its tasks would be replaced by image {image}, which no node has and no registry \
                  supplies ({error}); nothing was changed. Correct the image's name, or load or build the image"
             );
             return Err(conflict(message));
@@ -205,7 +204,7 @@ struct Resolved {
     options: Options,
     /// One entry for each service.
     images: Vec<ResolvedImage>,
-    /// The services whose images the client does not want to be looked up.
+    /// The services whose images the client has declared to be available.
     unchecked_images: Vec<String>,
 }
 
@@ -253,7 +252,7 @@ impl Resolved {
                 }
             }
             let lookup = request.images.remove(&wanted.name).unwrap_or_default();
-            unchecked_images.extend((!lookup.resolve).then(|| wanted.name.clone()));
+            unchecked_images.extend(lookup.assume_available.then(|| wanted.name.clone()));
             let current = store.service_by_name(&wanted.name).map(|it| &it.spec);
             let given = lookup.registry_auth.as_ref().map(|text| parse_login(&text.0)).transpose()?.flatten();
             let given = given.map(|login| stored_login(&login.for_image(wanted.image())));
