@@ -236,11 +236,13 @@ pub fn target(store: &Store, volume: Option<&str>) -> Option<NodeId> {
     ready.filter(|node| has(node, &name) || is_suitable(node)).max_by_key(rank).map(|node| node.id)
 }
 
-/// Returns the node with the hostname in `item`, if that node is ready and may run a service of the volume. Any worker can
-/// take the hostname of a removed node, so the name is not enough to receive that node's data.
+/// Returns the node whose copy `item` is, or else the node with its hostname, if that node is ready and may run a service of
+/// the volume. Any worker can take the hostname of a removed node, so the name is not enough to receive that node's data.
 pub fn namesake(store: &Store, item: &Item) -> Option<NodeId> {
-    let (name, wanted) = (item.volume()?, item.host()?.split('@').next()?);
-    let node = store.nodes().find(|it| has_reported(it) && host(&it.description.hostname) == wanted)?;
+    let (name, (wanted, id)) = (item.volume()?, item.host()?.split_once('@')?);
+    let original = store.nodes().find(|it| it.id.to_string().starts_with(id));
+    let successor = || store.nodes().find(|it| has_reported(it) && host(&it.description.hostname) == wanted);
+    let node = original.filter(|it| has_reported(it)).or_else(successor)?;
     store.volume_owners(name).values().any(|it| it.spec.task.placement.admits(node)).then_some(node.id)
 }
 

@@ -230,6 +230,9 @@ fn copy_goes_only_to_a_namesake_that_may_run_its_service() {
         )
     };
     assert_eq!([target("n2"), target("n3")], [Some(NodeId::from_bits(2)), None]);
+    let renamed =
+        Item::Volume { name: "data".to_owned(), host: Some(format!("n3@{}", NodeId::from_bits(2))) };
+    assert_eq!(restore::namesake(&cluster.store, &renamed), Some(NodeId::from_bits(2)));
 }
 
 /// Replaces the cluster with a rehearsal of the state of `day` on a new node. Returns the omitted volumes.
