@@ -87,7 +87,7 @@ pub fn outcomes(history: &History, now: u64) -> Vec<EdgeOutcomes> {
 impl Minutes {
     fn of(history: &History, now: u64, edge: &Edge) -> Self {
         let mut minutes = Self::default();
-        for ((start, is_http), counts) in history.minutes(now, |it| it == edge) {
+        for ((start, is_http), counts) in history.minutes_of(now, edge) {
             let (age, outcomes) =
                 (now.saturating_sub(start) / MINUTE_SECS, Outcomes::of(edge, &counts, is_http));
             let has_failed = outcomes.server_errors > 0

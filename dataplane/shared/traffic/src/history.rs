@@ -228,8 +228,20 @@ impl History {
     /// traffic are omitted. HTTP/1 edges are summed separately from other edges, so the key is `(minute_start,
     /// is_http)`.
     pub fn minutes(&self, now: u64, wanted: impl Fn(&Edge) -> bool) -> BTreeMap<(u64, bool), Counts> {
+        Self::sum_by_minute(now, self.edges.iter().filter(|(edge, _)| wanted(edge)).map(|(_, series)| series))
+    }
+
+    /// Returns [`Self::minutes`] for one edge, without visiting the others.
+    pub fn minutes_of(&self, now: u64, edge: &Edge) -> BTreeMap<(u64, bool), Counts> {
+        Self::sum_by_minute(now, self.edges.get(edge))
+    }
+
+    fn sum_by_minute<'a>(
+        now: u64,
+        all: impl IntoIterator<Item = &'a Series>,
+    ) -> BTreeMap<(u64, bool), Counts> {
         let mut minutes = BTreeMap::<_, Counts>::new();
-        for (_, series) in self.edges.iter().filter(|(edge, _)| wanted(edge)) {
+        for series in all {
             for (start, counts) in series.periods.iter().filter(|(start, _)| start + HISTORY_SECS > now) {
                 let key = (start - start % MINUTE_SECS, series.total.is_http());
                 minutes.entry(key).or_default().add(counts);
