@@ -186,9 +186,10 @@ impl<'a> Replica<'a> {
     }
 
     /// Returns the fault of a replica that has served before, and whose replacement is not ready soon. Call this if the
-    /// service is down. A start period keeps the task alive, but does not make the outage acceptable.
+    /// service is down. The start grace keeps the task alive, but only a start period declares the outage as expected.
     pub fn slow_replacement(&self, now: Timestamp) -> Option<Fault> {
-        self.overdue(self.starting().filter(|task| task.succession.is_some())?, OUTAGE_MAX, now)
+        let task = self.starting().filter(|task| task.succession.is_some())?;
+        self.overdue(task, OUTAGE_MAX.max(task.spec.container.health.start_period.unwrap_or_default()), now)
     }
 
     fn overdue(&self, task: &Task, limit: Duration, now: Timestamp) -> Option<Fault> {
