@@ -268,7 +268,11 @@ impl Runner<'_> {
                     "only the worker {} has it; load it on a manager, or push it to a registry",
                     store.hostname(node)
                 ),
-                ImageSource::Silent(node) if !is_in_registry(&store, reference, &normalized).await => {
+                // The image of a previous spec may never have existed, as after a mistyped tag.
+                ImageSource::Silent(node)
+                    if store.services().any(|it| it.spec.task.container.image == reference)
+                        && !is_in_registry(&store, reference, &normalized).await =>
+                {
                     format!(
                         "neither a reachable node nor its registry has it; bring back node {}, which may have it, or remove \
                      that node",
