@@ -80,6 +80,12 @@ fn networks(spec: &ServiceSpec) -> BTreeSet<&str> {
     spec.task_template.networks.iter().flatten().map(|it| it.target.as_str()).collect()
 }
 
+/// Returns the aliases of a service, each with its network.
+fn aliases(spec: &ServiceSpec) -> BTreeSet<(&str, &str)> {
+    let attachments = spec.task_template.networks.iter().flatten();
+    attachments.flat_map(|it| it.aliases.iter().map(|alias| (it.target.as_str(), alias.as_str()))).collect()
+}
+
 /// Returns the ports of `before` that `after` no longer publishes under the same number and to the same clients.
 fn removed_ports<'a>(
     before: &'a ServiceSpec,
@@ -133,7 +139,8 @@ pub fn disconnection(before: &Specs, after: &Specs, edge: &MapEdge) -> Option<Im
         };
         shares(before, old)? && !shares(after, new)?
     } else {
-        true
+        // A renamed service can keep its old name as an alias.
+        after.values().all(|heir| aliases(heir).is_disjoint(&aliases(old)))
     };
     (is_cut && edge.target.is_service() && has_passed(edge)).then(|| Impact::Blocked(describe(edge)))
 }
@@ -223,6 +230,11 @@ mod tests {
                 .map(|caller| disconnection(&before, &after, &edge(caller, "db", 80)).is_some());
             assert_eq!(found, expected, "db is removed, and these services remain: {:?}", after.keys());
         }
+        let mut aliased = before.clone();
+        let db = aliased.get_mut("db").unwrap();
+        db.task_template.networks.as_mut().unwrap()[0].aliases.push("db".to_owned());
+        let renamed = [("new".to_owned(), db.clone())].into();
+        assert!(disconnection(&aliased, &renamed, &edge("app", "db", 80)).is_none());
         for (after, expected) in [
             (specs("back", 8080, 81), [false, false]),
             (specs("back", 8081, 80), [false, true]),

@@ -44,6 +44,18 @@ pub async fn find_blocked(
         let name = &edge.caller.name;
         !edge.caller.is_service() || (stays(name) && services.iter().any(|it| it.spec.name == *name))
     });
+    // New tasks of a caller may no longer need a pruned service.
+    map.edges.retain(|edge| {
+        let (caller, target) = (&edge.caller.name, &edge.target.name);
+        let is_replaced =
+            plan.services.iter().any(|it| it.spec.name == *caller && it.effect.replaces_tasks());
+        let is_doubtful = is_replaced && edge.target.is_service() && !stays(target);
+        if is_doubtful {
+            output
+                .note(&format!("warning: the old tasks of {caller} have called {target}, which is removed"));
+        }
+        !is_doubtful
+    });
     let period = human_duration(u32::try_from(map.observed_seconds).unwrap_or(u32::MAX).into());
     output.note(&format!("Checking the change against traffic observed for {}", period.to_lowercase()));
     for warning in &map.warnings {

@@ -194,3 +194,10 @@ pub enum ServiceEffect {
     /// The spec stays the same, and the deployment takes over an update that is a canary or has not started.
     ContinuesUpdate,
 }
+
+impl ServiceEffect {
+    /// Returns whether the service gets new tasks with the new spec.
+    pub fn replaces_tasks(self) -> bool {
+        matches!(self, Self::ReplacesTasks | Self::Interrupts | Self::RunsJob)
+    }
+}
