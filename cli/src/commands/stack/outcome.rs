@@ -19,7 +19,8 @@ use crate::watch::watch_until;
 
 /// Maximum time to wait for the spare copies of a stack's images. A manager with a full disk never makes one.
 const SPARE_COPY_TIMEOUT: Duration = Duration::from_mins(2);
-const SPARE_COPY_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Each poll makes the leader list the images of every node.
+const SPARE_COPY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Describes the effect on the tasks of an existing service. Returns `None` if the service is new or up to date.
 pub fn describe_effect(effect: ServiceEffect) -> Option<&'static str> {
