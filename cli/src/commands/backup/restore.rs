@@ -30,6 +30,7 @@ const REHEARSAL: &str = "This cluster is a rehearsal until you run `meshctl back
 #[command(after_help = "Examples:\n  meshctl backup restore --as shop_data_check shop_data\n  \
         meshctl backup restore --force --backup 20270104T030000Z shop_data\n  \
         meshctl backup restore --cluster --env-file backup.env s3:https://s3.example.com/backups/shop")]
+#[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
 pub struct RestoreArgs {
     /// The volume, or with --cluster the repository. NAME@NODE selects one copy of a volume with node scope
     #[arg(value_name = "VOLUME|REPOSITORY", required_unless_present = "cluster")]
@@ -49,6 +50,9 @@ pub struct RestoreArgs {
     /// Replace a volume that has data, which is kept as a stale volume
     #[arg(long, conflicts_with = "cluster")]
     force: bool,
+    /// Exit without waiting for the volume's services to run again
+    #[arg(short, long, conflicts_with = "cluster")]
+    detach: bool,
     /// Restore the whole cluster, with this machine as its only manager
     #[arg(long, help_heading = "Options for a whole cluster")]
     cluster: bool,
@@ -127,7 +131,7 @@ async fn volume(args: RestoreArgs, client: &Client, output: &mut Output) -> Resu
     let [volume, id, node] =
         [target, &snapshot.id, args.node.as_deref().unwrap_or_default()].map(percent_encode);
     let path = format!("{BACKUPS}/volumes/{volume}/restore?snapshot={id}&node={node}&force={}", args.force);
-    report_restore(target, client.http().post(&path, &Value::Null).await?, client, output).await
+    report_restore(target, client.http().post(&path, &Value::Null).await?, args.detach, client, output).await
 }
 
 async fn cluster(args: RestoreArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {

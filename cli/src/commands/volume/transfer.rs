@@ -74,6 +74,9 @@ pub struct RestoreArgs {
     /// Replace the volume's data, keep the old data as a stale volume, and restart the tasks that use the volume
     #[arg(short, long)]
     force: bool,
+    /// Exit without waiting for the volume's services to run again
+    #[arg(short, long)]
+    detach: bool,
 }
 
 fn encode(node: Option<&String>) -> String {
@@ -192,13 +195,14 @@ pub async fn restore(args: &RestoreArgs, client: &Client, output: &mut Output) -
     let path = format!("/mesh/v1/volumes/{name}/archive?node={node}&force={}", args.force);
     let restored =
         client.http().upload(Method::PUT, &path, archive.with_progress(ByteCounter::new("Sent"))).await?;
-    report_restore(&args.volume, restored, client, output).await
+    report_restore(&args.volume, restored, args.detach, client, output).await
 }
 
 /// Prints the effects of the restore of `volume`, and waits for its services. Fails if one of them does not run again.
 pub async fn report_restore(
     volume: &str,
     VolumeRestored { node, stopped, restarted, previous, lacks_digest, services, warnings }: VolumeRestored,
+    detach: bool,
     client: &Client,
     output: &mut Output,
 ) -> Result<(), CliError> {
@@ -239,7 +243,7 @@ pub async fn report_restore(
         found.push(client.service(name).await?);
     }
     let changes: Vec<_> = found.iter().map(|it| ServiceChange::of(it, &it.spec.name)).collect();
-    wait_for_services(&changes, WaitFlags::default(), client, output).await
+    wait_for_services(&changes, WaitFlags { detach, ..WaitFlags::default() }, client, output).await
 }
 
 #[cfg(test)]
