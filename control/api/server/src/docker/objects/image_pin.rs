@@ -21,6 +21,7 @@ use mesh_manager::node_clients::NodeClients;
 use mesh_runtime::error::RuntimeError;
 use mesh_runtime::images::registries::{Login, may_be_local};
 use mesh_runtime::native::is_built_in;
+use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
 use crate::cluster::ClusterApi;
@@ -169,15 +170,17 @@ async fn resolve(
     }
 }
 
-/// Fails with the registry's error unless a node or the registry can supply `image` to a task.
+/// Fails with the registry's error unless a node or the registry can supply `image` to a task. The first call
+/// fills `inventory`, so that a deployment queries each node only once.
 pub async fn check_available(
     api: &ClusterApi,
     image: &str,
     login: Option<Login>,
+    inventory: &OnceCell<Inventory>,
 ) -> Result<(), RuntimeError> {
     let Some((clients, store)) = nodes(api).filter(|_| !is_built_in(image)) else { return Ok(()) };
     let Ok(reference) = normalize(image) else { return Ok(()) };
-    if !Inventory::read(&clients, &store).await.has(&reference) {
+    if !inventory.get_or_init(|| Inventory::read(&clients, &store)).await.has(&reference) {
         query_registry(image, login).await?;
     }
     Ok(())

@@ -20,6 +20,7 @@ use mesh_core::version::NeedsUpgrade;
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_runtime::images::registries::Login;
+use tokio::sync::OnceCell;
 
 use super::image_pin::{self, Pinned};
 use super::services::{change_warnings, stored_login};
@@ -125,6 +126,7 @@ async fn check_images(
     plan: &Plan,
     unchecked: &[String],
 ) -> Result<(), ApiError> {
+    let inventory = OnceCell::new();
     for (name, effect) in &plan.services {
         let name = name.as_str();
         let Some((old, new)) = before.service_by_name(name).zip(plan.store.service_by_name(name)) else {
@@ -137,7 +139,7 @@ async fn check_images(
             && before.service_tasks(old.id).any(|task| runs_other_image(task))
             && unchecked.iter().all(|it| it != name)
             && let Err(error) =
-                image_pin::check_available(api, image, login_of(&new.spec.registry_login)).await
+                image_pin::check_available(api, image, login_of(&new.spec.registry_login), &inventory).await
         {
             let message = format!(
                 "service {name}: its tasks would be replaced by image {image}, which no node has and no registry \
