@@ -52,6 +52,7 @@ fn every_drop_reason_has_a_test() {
     let fixtures: String = fs::read_dir(&folder)
         .unwrap()
         .map(|entry| entry.unwrap().path())
+        .filter(|path| path.is_file())
         // `BPF_PROG_TEST_RUN` cannot imitate a packet socket.
         .chain([folder.join("../dataplane/offload.rs")])
         .map(|path| fs::read_to_string(path).unwrap())
