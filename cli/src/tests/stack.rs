@@ -257,6 +257,13 @@ async fn deploy_that_blocks_traffic_needs_confirmation() {
     );
     let stopped = daemon.meshctl(&["stack", "deploy", "--prune", "-c", &path, "shop"]).await;
     assert!(stopped.contains("blocks shop_web -> shop_old:80") && daemon.changes().is_empty(), "{stopped}");
+
+    daemon.set("POST /mesh/v1/stacks/shop/rollback", 200, r#"{"Services":[{"Spec":{"Name":"shop_web"}}]}"#);
+    let stopped = daemon.meshctl(&["stack", "rollback", "-d", "--prune", "shop"]).await;
+    assert!(stopped.contains("blocks shop_web -> shop_old:80"), "{stopped}");
+    assert!(matches!(&daemon.changes()[..], [plan] if plan.contains("dryRun=1")));
+    daemon.meshctl(&["stack", "rollback", "-d", "--prune", "--confirm-blocking", "shop"]).await;
+    assert!(matches!(&daemon.changes()[..], [_, done] if !done.contains("dryRun")));
 }
 
 #[tokio::test]
@@ -266,13 +273,14 @@ async fn removing_an_authentication_service_warns_about_its_routes() {
     let before = SERVICES.replacen(r#""Labels":{"#, labels, 1);
     let after = before.replace("shop_old", "shop_other");
     daemon.set("GET /mesh/v1/map", 200, "{}");
-    daemon.set("POST /mesh/v1/stacks/shop/rollback", 200, "{}");
+    let plan = format!(r#"{{"Services":[{{"Spec":{{"Name":"shop_web",{labels}"a":"b"}}}}}}]}}"#);
+    daemon.set("POST /mesh/v1/stacks/shop/rollback", 200, &plan);
     for (services, command, warns) in [
         (&before, &["stack", "diff", "--prune", "-c", &path, "shop"][..], true),
         (&before, &["service", "rm", "unrelated"], false),
         (&after, &["service", "rm", "oldid"], true),
         (&after, &["stack", "rm", "shop"], true),
-        (&after, &["stack", "rollback", "-d", "--prune", "shop"], true),
+        (&before, &["stack", "rollback", "-d", "--prune", "shop"], true),
     ] {
         daemon.set("GET /services", 200, services);
         let output = daemon.meshctl(command).await;

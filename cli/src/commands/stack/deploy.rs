@@ -8,7 +8,7 @@ use mesh_api::mesh::{PlannedService, StackPlan};
 use super::build::{prune_images, send_images, upload_images};
 use super::name::{stack_path, with_stack};
 use super::plan::{Deployment, StackFlags};
-use super::traffic::find_blocked;
+use super::traffic::{confirm, find_blocked};
 use super::{directories, outcome};
 use crate::client::Client;
 use crate::commands::secret_config::version::{find_downgrades, keep_advice};
@@ -39,7 +39,7 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
     let request = deployment.request(&args.stack);
     let plan = deployment.plan(&request, client).await?;
     let blocked = find_blocked(&plan, pruned, client, output).await;
-    confirm(blocked, args.confirm_blocking, output)?;
+    confirm(blocked, args.confirm_blocking, "correct the files", output)?;
     let fills = directories::choose_fills(stack, args.stack.fill_volumes, output)?;
     if status.is_deployer {
         upload_images(images, name, client, output).await?;
@@ -65,25 +65,6 @@ pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Res
         return outcome::detach(name, &done, output);
     }
     outcome::wait(name, &done, pruned, args.stack.quiet, client, output).await
-}
-
-/// Prints the result of the traffic check. Unless `is_confirmed`, fails if traffic is blocked or the check failed.
-fn confirm(
-    blocked: Result<Vec<String>, CliError>,
-    is_confirmed: bool,
-    output: &mut Output,
-) -> Result<(), CliError> {
-    let messages =
-        blocked.unwrap_or_else(|error| vec![format!("cannot check the change against the traffic: {error}")]);
-    for message in &messages {
-        output.note(message);
-    }
-    if messages.is_empty() || is_confirmed {
-        return Ok(());
-    }
-    Err(CliError::Failed(
-        "nothing was deployed; correct the files, or deploy anyway with --confirm-blocking".to_owned(),
-    ))
 }
 
 /// Warns if the Compose files revert a service to an older version of a rotated secret or config.

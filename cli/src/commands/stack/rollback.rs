@@ -6,8 +6,8 @@ use mesh_api::mesh::{StackOptions, StackPlan};
 
 use super::name::{StackName, stack_path, with_stack};
 use super::outcome;
+use super::traffic::{confirm, find_blocked};
 use crate::client::Client;
-use crate::commands::service::rm::check_remaining_routes;
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -28,6 +28,9 @@ pub struct RollbackArgs {
     /// Remove the services that the revision does not have
     #[arg(long)]
     prune: bool,
+    /// With --prune, remove the services even if that blocks traffic that has been in use
+    #[arg(long, requires = "prune")]
+    confirm_blocking: bool,
     /// Confirm that a restricted port or route returns to a service without that restriction
     #[arg(long)]
     confirm_opening: bool,
@@ -42,19 +45,22 @@ pub struct RollbackArgs {
 /// Restores a revision in one transaction, and waits for it unless `--detach` is set.
 pub async fn run(args: &RollbackArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let name = args.stack.find()?;
-    let mut pruned = client.services(&with_stack(Filters::default(), &name)).await?;
     let path =
         format!("{}/rollback?to={}", stack_path(&name), args.to.map(|it| it.to_string()).unwrap_or_default());
     let options = StackOptions { prune: args.prune, confirm_opening: args.confirm_opening };
+    let mut pruned = Vec::new();
+    if args.prune {
+        let plan: StackPlan = client.http().post(&format!("{path}&dryRun=1"), &options).await?;
+        pruned = client.services(&with_stack(Filters::default(), &name)).await?;
+        pruned.retain(|old| plan.services.iter().all(|it| it.spec.name != old.spec.name));
+        let blocked = find_blocked(&plan, &pruned, client, output).await;
+        confirm(blocked, args.confirm_blocking, "omit --prune", output)?;
+    }
     let done: StackPlan = client.http().post(&path, &options).await?;
     done.restores.iter().try_for_each(|number| output.line(&format!("Restoring revision {number}")))?;
     outcome::show_changes(&done, output)?;
-    if args.prune {
-        check_remaining_routes(client, output).await;
-    }
     if args.detach {
         return outcome::detach(&name, &done, output);
     }
-    pruned.retain(|old| args.prune && done.services.iter().all(|it| it.spec.name != old.spec.name));
     outcome::wait(&name, &done, &pruned, args.quiet, client, output).await
 }

@@ -84,6 +84,24 @@ pub async fn find_blocked(
     Ok(blocked)
 }
 
+/// Prints the result of the traffic check. Unless `is_confirmed`, fails if traffic is blocked or the check failed.
+pub fn confirm(
+    blocked: Result<Vec<String>, CliError>,
+    is_confirmed: bool,
+    remedy: &str,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    let messages =
+        blocked.unwrap_or_else(|error| vec![format!("cannot check the change against the traffic: {error}")]);
+    for message in &messages {
+        output.note(message);
+    }
+    if messages.is_empty() || is_confirmed {
+        return Ok(());
+    }
+    Err(CliError::Failed(format!("nothing was deployed; {remedy}, or deploy anyway with --confirm-blocking")))
+}
+
 /// Returns the specs of `services`, with network names in place of IDs as in a plan.
 async fn specs(services: Vec<Service>, client: &Client) -> Result<Specs, CliError> {
     let networks = client.networks(&Filters::default()).await?;
