@@ -81,7 +81,8 @@ pub async fn run(args: &StatusArgs, client: &Client, output: &mut Output) -> Res
 }
 
 fn describe(status: &Status, now: Timestamp) -> String {
-    let mut parts = Vec::from_iter(status.cluster.as_ref().map(describe_cluster));
+    let is_rehearsal = status.problems.iter().any(|it| it.kind == ProblemKind::Rehearsal);
+    let mut parts = Vec::from_iter(status.cluster.as_ref().map(|it| describe_cluster(it, is_rehearsal)));
     if !status.stacks.is_empty() {
         let is_current = status.cluster.as_ref().is_some_and(|it| it.leader.is_some());
         let header = ["STACK", "REVISION", "SERVICES", "STATE", "ADDRESSES"].map(str::to_owned).to_vec();
@@ -97,12 +98,16 @@ fn describe(status: &Status, now: Timestamp) -> String {
     parts.join("\n")
 }
 
-fn describe_cluster(cluster: &ClusterSummary) -> String {
+fn describe_cluster(cluster: &ClusterSummary, is_rehearsal: bool) -> String {
     let ClusterSummary { nodes, ready_nodes, managers, reachable_managers, .. } = cluster;
     let Some(leader) = &cluster.leader else {
         return "Cluster: no leader. This is the state that this manager last knew.\n".to_owned();
     };
-    let webhook = if cluster.has_webhook { "on" } else { "off (see `meshctl notify`)" };
+    let webhook = match (cluster.has_webhook, is_rehearsal) {
+        (true, false) => "on",
+        (true, true) => "paused",
+        (false, _) => "off (see `meshctl notify`)",
+    };
     format!(
         "Cluster: {ready_nodes}/{nodes} nodes ready, {reachable_managers}/{managers} managers reachable, leader {}, \
          notifications {webhook}\n",
@@ -205,6 +210,8 @@ CRITICAL  node n3: is down
 "
         );
         assert_eq!(verdict(&status).unwrap_err().exit_status(), 1);
+        let rehearsal = shop(vec![Problem { kind: ProblemKind::Rehearsal, ..status.problems[0].clone() }]);
+        assert!(describe(&rehearsal, Timestamp::UNIX_EPOCH).contains(", notifications paused\n"));
     }
 
     #[test]
