@@ -68,7 +68,12 @@ fn service_update_command_exits_with_error_if_new_tasks_fail() {
     let lab = Lab::up("failing", NODES);
     lab.ctl(&["service", "create", "--name", "web", "--replicas", "3", "mesh/whoami:1"]).ok();
 
-    let paused = lab.ctl(&["service", "update", "--image", "mesh/nothing:1", "web"]);
+    let refused = lab.ctl(&["service", "update", "--image", "mesh/nothing:1", "web"]);
+    assert!(refused.code == 1 && refused.stderr.contains("which no node has"), "{refused:?}");
+    assert_eq!(images(&lab, "web"), [("mesh/whoami:1".to_owned(), 3)].into());
+
+    let forced = ["service", "update", "--no-resolve-image", "--image", "mesh/nothing:1", "web"];
+    let paused = lab.ctl(&forced);
     fails_with(&paused, "service update paused: update paused due to failure or early termination of task ");
     assert!(paused.stderr.contains("mesh/nothing:1"), "the error should name the image: {paused:?}");
     assert_eq!(
@@ -85,7 +90,7 @@ fn service_update_command_exits_with_error_if_new_tasks_fail() {
     let flags = ["--update-failure-action", "rollback", "--image", "mesh/whoami:1"];
     lab.ctl(&[&["service", "update"], &flags[..], &["web"]].concat()).ok();
     assert_eq!(images(&lab, "web"), [("mesh/whoami:1".to_owned(), 3)].into());
-    let rolled = lab.ctl(&["service", "update", "--image", "mesh/nothing:1", "web"]);
+    let rolled = lab.ctl(&forced);
     fails_with(&rolled, "service rolled back due to failure or early termination of task ");
     assert_eq!(images(&lab, "web"), [("mesh/whoami:1".to_owned(), 3)].into());
     assert_eq!(inspect(&lab, "web", "{{.Spec.TaskTemplate.ContainerSpec.Image}}"), "mesh/whoami:1");

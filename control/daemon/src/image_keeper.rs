@@ -161,10 +161,7 @@ async fn find_lost(
         if let Some(spec) =
             specs.find(|it| normalize(&it.task.container.image).is_ok_and(|it| it == *reference))
         {
-            lookups.insert(
-                reference.clone(),
-                Login::from_json(spec.registry_login.expose()).unwrap_or_default(),
-            );
+            lookups.insert(reference.clone(), Login::from_stored(spec.registry_login.expose()));
         }
     }
     let results =
@@ -180,7 +177,13 @@ async fn find_lost(
                 ),
                 next: "start the node that has the image, load the image again, or deploy a new build",
             }),
-            Err(_) => {}
+            Err(error) => lost.push(Shortfall {
+                is_critical: false,
+                message: format!(
+                    "no node that is up has image {reference}, and its registry cannot be asked: {error}"
+                ),
+                next: "repair the registry or the service's login, or start the node that has the image",
+            }),
         }
     }
     lost

@@ -133,6 +133,8 @@ pub enum ImageSource {
     WorkerTag(NodeId),
     /// This node may have the image, and none of the nodes that responded has it.
     Silent(NodeId),
+    /// This node has the image in Docker's containerd image store, which gives loaded images a registry digest too.
+    Unknown(NodeId),
 }
 
 impl Inventory {
@@ -169,11 +171,19 @@ impl Inventory {
                 None => {}
             }
         }
+        let digest = reference.split_once('@').map(|(_, digest)| digest);
+        let has_unknown_origin = |image: &StoredImage| {
+            image.registry_digests.contains(&image.id)
+                && (digest == Some(&image.id) || image.tags.iter().any(|tag| tag == reference))
+        };
+        let unknown = self.lists.iter().find(|(_, _, stored)| stored.iter().any(has_unknown_origin));
         match (loaded, self.silent.first()) {
             _ if !located.is_from_registry && !located.node_ids.is_empty() => {
                 ImageSource::Nodes(located.node_ids.iter().filter_map(|id| id.parse().ok()).collect())
             }
-            _ if located.is_from_registry || is_pulled => ImageSource::Registry,
+            _ if located.is_from_registry || is_pulled => {
+                unknown.map_or(ImageSource::Registry, |(node, ..)| ImageSource::Unknown(*node))
+            }
             (Some(node), _) => ImageSource::WorkerTag(node),
             (None, Some(node)) => ImageSource::Silent(*node),
             (None, None) => ImageSource::Registry,
@@ -236,7 +246,7 @@ mod tests {
             registry_digests: digests.iter().map(|it| (*it).to_owned()).collect(),
         };
         let lists = vec![
-            (manager, Role::Manager, vec![image("built:1", &[])]),
+            (manager, Role::Manager, vec![image("built:1", &[]), image("containerd:1", &["containerd-id"])]),
             (worker, Role::Worker, vec![image("loaded:1", &[]), image("pulled:1", &["manifest"])]),
         ];
         let inventory = Inventory { lists, silent: vec![down] };
@@ -246,6 +256,8 @@ mod tests {
             ("loaded:1", ImageSource::WorkerTag(worker)),
             ("pulled:1", ImageSource::Registry),
             ("pulled:1@manifest", ImageSource::Registry),
+            ("containerd:1", ImageSource::Unknown(manager)),
+            ("containerd:1@containerd-id", ImageSource::Unknown(manager)),
             ("other:1", ImageSource::Silent(down)),
             ("other:1@other-id", ImageSource::Silent(down)),
         ] {

@@ -279,7 +279,14 @@ impl Runner<'_> {
                         store.hostname(node)
                     )
                 }
-                ImageSource::Silent(_) | ImageSource::Registry => continue,
+                ImageSource::Unknown(node) if !is_in_registry(&store, reference, &normalized).await => {
+                    format!(
+                        "its registry does not supply it, and node {} uses Docker's containerd image store; push it to a \
+                     registry",
+                        store.hostname(node)
+                    )
+                }
+                ImageSource::Silent(_) | ImageSource::Unknown(_) | ImageSource::Registry => continue,
             };
             self.record_error(&format!("cannot save {item}"), &reason).await?;
         }
@@ -341,7 +348,7 @@ async fn is_in_registry(store: &Store, reference: &str, normalized: &str) -> boo
         .services()
         .flat_map(|it| [&it.spec].into_iter().chain(it.previous_spec.as_deref()))
         .filter(|spec| spec.task.container.image == reference)
-        .find_map(|spec| Login::from_json(spec.registry_login.expose()).ok().flatten());
+        .find_map(|spec| Login::from_stored(spec.registry_login.expose()));
     query_registry(normalized, login).await.is_ok()
 }
 

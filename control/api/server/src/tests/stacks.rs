@@ -51,6 +51,9 @@ async fn rollback_restores_config_but_not_rotated_secret() {
         client.post(DEPLOY, &stack(data).to_string()).await;
     }
     assert_eq!(client.ask("DELETE", "/secrets/key", "").await.0, 204);
+    let index = client.replicated.store().index();
+    let plan = client.post("/mesh/v1/stacks/shop/rollback?to=1&dryRun=1", "{}").await;
+    assert_eq!((&plan["Restores"], client.replicated.store().index()), (&json!(1), index));
     client.post("/mesh/v1/stacks/shop/rollback?to=1", "{}").await;
     assert_eq!(contents(&client).await, json!(["key.v3", "site"]));
     client.ask("DELETE", "/configs/site.v2", "").await;

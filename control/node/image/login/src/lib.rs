@@ -104,6 +104,11 @@ impl Login {
         Ok(login.filter(|login| proofs(login) != [0; 3]))
     }
 
+    /// Returns the login that a service has stored as `json`. A login that cannot be parsed counts as none.
+    pub fn from_stored(json: &str) -> Option<Self> {
+        Self::from_json(json).ok().flatten()
+    }
+
     /// Sets `registry` to the registry of `image`, unless it is already set.
     #[must_use]
     pub fn for_image(mut self, image: &str) -> Self {

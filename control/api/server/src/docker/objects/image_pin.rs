@@ -14,6 +14,7 @@ use mesh_api::mesh::ImageLookup;
 use mesh_convert::service::show_spec;
 use mesh_core::id::NodeId;
 use mesh_core::image::normalize;
+use mesh_core::object::Service;
 use mesh_core::spec::{Role, ServiceSpec as Spec};
 use mesh_core::store::Store;
 use mesh_manager::image_finder::{self, FoundImage, Inventory};
@@ -26,6 +27,7 @@ use tokio::time::sleep;
 
 use crate::cluster::ClusterApi;
 use crate::docker::registries::query_registry;
+use crate::error::{ApiError, conflict};
 
 /// The digest that the API reports for images that are built into meshd or stored on a manager. Without a digest, Docker
 /// clients would print a warning. They append it to the name, and Terraform would see a real one as a change. [`pin`]
@@ -170,20 +172,37 @@ async fn resolve(
     }
 }
 
-/// Fails with the registry's error unless a node or the registry can supply `image` to a task. The first call
-/// fills `inventory`, so that a deployment queries each node only once.
-pub async fn check_available(
+/// Fails if `new` would replace a running task in `store` by one whose image neither a node nor its registry has.
+///
+/// `bypass` names the flag that skips the check. The first call fills `inventory`, so that a deployment queries each node
+/// only once.
+pub async fn check_replacement(
     api: &ClusterApi,
-    image: &str,
-    login: Option<Login>,
+    store: &Store,
+    new: &Service,
+    bypass: &str,
     inventory: &OnceCell<Inventory>,
-) -> Result<(), RuntimeError> {
-    let Some((clients, store)) = nodes(api).filter(|_| !is_built_in(image)) else { return Ok(()) };
+) -> Result<(), ApiError> {
+    let image = &new.spec.task.container.image;
+    let replaces_task = store
+        .service_tasks(new.id)
+        .any(|task| task.accepts_connections() && task.spec.container.image != *image);
+    let Some(clients) = api.cluster.node_clients().filter(|_| replaces_task && !is_built_in(image)) else {
+        return Ok(());
+    };
     let Ok(reference) = normalize(image) else { return Ok(()) };
-    if !inventory.get_or_init(|| Inventory::read(&clients, &store)).await.has(&reference) {
-        query_registry(image, login).await?;
+    if inventory.get_or_init(|| Inventory::read(&clients, store)).await.has(&reference) {
+        return Ok(());
     }
-    Ok(())
+    let login = Login::from_stored(new.spec.registry_login.expose());
+    query_registry(image, login).await.map(drop).map_err(|error| {
+        conflict(format!(
+            "service {}: its tasks would be replaced by image {image}, which no node has and no registry supplies \
+             ({error}); nothing was changed. Correct the image's name, or load or build the image. If only the \
+             workers can pull it, use `{bypass}`",
+            new.spec.name
+        ))
+    })
 }
 
 /// Returns the newest image named `reference` that is stored on any manager.

@@ -21,10 +21,11 @@ use mesh_core::label::{ALLOW, CLIENTS, EGRESS};
 use mesh_core::object::{Service, TaskCause};
 use mesh_core::secret::SecretString;
 use mesh_core::spec::ServiceSpec as Spec;
-use mesh_core::store::Store;
+use mesh_core::store::{Object, Store, Transaction, Write};
 use mesh_core::{access, policy, routes};
 use mesh_rpc::clock::now;
 use mesh_runtime::images::registries::Login;
+use tokio::sync::OnceCell;
 
 use super::{image_pin, names};
 use crate::cluster::ClusterApi;
@@ -212,24 +213,30 @@ pub async fn update(
         _ => replicated.read().await?,
     };
     let found = store.find_service(&id).ok();
+    let lookup = image_lookup(&params);
     let mut pinned = image_pin::Pinned::default();
     if !is_rollback {
-        let login = found.and_then(|found| Login::from_json(registry_login(found).expose()).ok()).flatten();
-        pinned =
-            image_pin::pin(&api, &image_lookup(&params), &mut wanted, found.map(|it| &it.spec), login).await;
+        let login = found.and_then(|found| Login::from_stored(registry_login(found).expose()));
+        pinned = image_pin::pin(&api, &lookup, &mut wanted, found.map(|it| &it.spec), login).await;
     }
-    commit(replicated.as_ref(), |store, _| {
+    let build = |store: &Store| -> Result<_, ApiError> {
         let found = store.find_service(&id).map_err(Refusal::from)?;
         if is_rollback {
-            return Ok(((), rollback_service(store, found.id, version, now())?));
+            return Ok(rollback_service(store, found.id, version, now())?);
         }
         let spec = Spec {
             registry_login: registry_login(found),
             ..service::pinned_spec(&wanted, pinned.image.as_deref(), store)?
         };
-        Ok(((), update_service(store, found.id, version, spec, now())?))
-    })
-    .await?;
+        Ok(update_service(store, found.id, version, spec, now())?)
+    };
+    // The commit reports a refusal, which this store may be too old to decide.
+    if lookup.resolve
+        && let Ok(transaction) = build(&store)
+    {
+        check_new_image(&api, &store, &transaction).await?;
+    }
+    commit(replicated.as_ref(), |store, _| Ok(((), build(store)?))).await?;
     let after = replicated.store();
     let mut warnings = Vec::from_iter(pinned.warning);
     if let Some((old, new)) = found.and_then(|old| Some((old, after.service(old.id)?))) {
@@ -239,6 +246,21 @@ pub async fn update(
     }
     let warnings = Some(warnings).filter(|all| !all.is_empty());
     Ok(JsonResponse(CreateResponse { warnings, ..CreateResponse::default() }))
+}
+
+/// Fails if `transaction` would stop a running task in favour of a new image that does not exist.
+async fn check_new_image(api: &ClusterApi, store: &Store, transaction: &Transaction) -> Result<(), ApiError> {
+    for write in &transaction.writes {
+        if let Write::Put { object: Object::Service(new), .. } = write
+            && let Some(old) = store.service(new.id)
+            && new.stops_first()
+            && new.spec.task.container.image != old.spec.task.container.image
+        {
+            let bypass = "meshctl service update --no-resolve-image";
+            image_pin::check_replacement(api, store, new, bypass, &OnceCell::new()).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the spec whose registry credentials an update reuses. This is the previous spec if `params` has

@@ -12,7 +12,7 @@ use mesh_convert::{content, network, service};
 use mesh_core::command::stack::{Deployment, Effect, Options, Plan, Problem, deployer};
 use mesh_core::command::{Refusal, create_network, set_attachable, share_volume};
 use mesh_core::id::{ConfigKind, SecretKind};
-use mesh_core::object::{Member, Task};
+use mesh_core::object::Member;
 use mesh_core::secret::SecretString;
 use mesh_core::spec::{ServiceMode, ServiceSpec as Spec};
 use mesh_core::store::{ContentKind, Store, Transaction};
@@ -29,7 +29,7 @@ use crate::cluster::change::{check_own_certificates, commit};
 use crate::cluster::{ClusterApi, audit};
 use crate::docker::DockerApi;
 use crate::docker::registries::parse_login;
-use crate::error::{ApiError, conflict};
+use crate::error::ApiError;
 use crate::http::extract::{IsDeployer, Json, Params, Path};
 
 /// Maximum number of images that one request looks up at the same time.
@@ -73,7 +73,14 @@ pub async fn deploy(
     let Options { stack, is_deployer, .. } = &resolved.options;
     if *is_deployer {
         for (wanted, image) in resolved.request.services.iter().zip(&resolved.images) {
-            stack_images::check_origin(&node, &store, stack, wanted.image(), login_of(&image.login)).await?;
+            stack_images::check_origin(
+                &node,
+                &store,
+                stack,
+                wanted.image(),
+                Login::from_stored(image.login.expose()),
+            )
+            .await?;
         }
     }
     let build = |store: &Store| resolved.build(store).map_err(|it| it.error);
@@ -93,6 +100,7 @@ pub async fn deploy(
 /// a `StackOptions`. Fails without changing anything if a service cannot be restored.
 ///
 /// - `to`: the revision's number. The default is the `Parent` of the current revision.
+/// - `dryRun`: only returns the `StackPlan`, and changes nothing.
 pub async fn rollback(
     State(api): State<ClusterApi>,
     Path(stack): Path,
@@ -110,7 +118,11 @@ pub async fn rollback(
     };
     let replicated = api.cluster.manager()?;
     let store = replicated.read().await?;
-    check_images(&api, &store, &build(&store)?, &[]).await?;
+    let planned = build(&store)?;
+    check_images(&api, &store, &planned, &[]).await?;
+    if params.flag("dryRun") {
+        return Ok(JsonResponse(show_plan(&store, &planned)));
+    }
     let plan = commit(replicated.as_ref(), |store, _| {
         build(store).map(|plan| (show_plan(store, &plan), plan.transaction))
     })
@@ -129,23 +141,12 @@ async fn check_images(
     let inventory = OnceCell::new();
     for (name, effect) in &plan.services {
         let name = name.as_str();
-        let Some((old, new)) = before.service_by_name(name).zip(plan.store.service_by_name(name)) else {
-            continue;
-        };
-        let image = &new.spec.task.container.image;
-        let runs_other_image =
-            |task: &Task| task.accepts_connections() && task.spec.container.image != *image;
         if *effect == Effect::ReplacesTasks
-            && before.service_tasks(old.id).any(|task| runs_other_image(task))
             && unchecked.iter().all(|it| it != name)
-            && let Err(error) =
-                image_pin::check_available(api, image, login_of(&new.spec.registry_login), &inventory).await
+            && let Some(new) = plan.store.service_by_name(name)
         {
-            let message = format!(
-                "service {name}: its tasks would be replaced by image {image}, which no node has and no registry \
-                 supplies ({error}); nothing was changed. Correct the image's name, or load or build the image"
-            );
-            return Err(conflict(message));
+            let bypass = "meshctl stack deploy --resolve-image never";
+            image_pin::check_replacement(api, before, new, bypass, &inventory).await?;
         }
     }
     Ok(())
@@ -165,10 +166,6 @@ fn options(
         prune: wanted.prune,
         confirms_opening: wanted.confirm_opening,
     })
-}
-
-fn login_of(stored: &SecretString) -> Option<Login> {
-    Login::from_json(stored.expose()).ok().flatten()
 }
 
 /// A refused object, in the forms for a plan and for a deployment.
@@ -261,7 +258,8 @@ impl Resolved {
             let login = given.or_else(|| current.map(|spec| spec.registry_login.clone())).unwrap_or_default();
             lookups.push(async move {
                 ResolvedImage {
-                    pinned: image_pin::pin(api, &lookup, wanted, current, login_of(&login)).await,
+                    pinned: image_pin::pin(api, &lookup, wanted, current, Login::from_stored(login.expose()))
+                        .await,
                     login,
                 }
             });
