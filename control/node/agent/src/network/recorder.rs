@@ -71,7 +71,7 @@ struct Recorder {
     /// The recorder's start time on the wall clock and on the monotonic clock. History timestamps add the elapsed
     /// monotonic time to the wall-clock start, so they never jump.
     started: (Duration, Instant),
-    sampled: Instant,
+    sample_due: Instant,
     dns_socket: PathBuf,
     dns: Option<DnsControl>,
 }
@@ -90,7 +90,7 @@ impl TrafficRecorder {
             gauges_due: started.1,
             has_gauges: false,
             started,
-            sampled: started.1,
+            sample_due: started.1,
             dns_socket,
             dns: None,
         })))
@@ -137,7 +137,7 @@ impl TrafficRecorder {
     /// Records the latest traffic, and then calls `query` with the history.
     pub async fn read<T>(&self, query: impl FnOnce(Recording<'_>) -> T) -> T {
         let mut recorder = Arc::clone(&self.0).lock_owned().await;
-        if recorder.sampled.elapsed() >= SAMPLE_PAUSE {
+        if Instant::now() >= recorder.sample_due {
             // Sample in a separate task, because a cancelled request would lose the counts that it has already read.
             let sampling = tokio::spawn(async move {
                 // Walking the BPF map can take milliseconds, so it runs on a blocking thread.
@@ -181,7 +181,7 @@ impl Recorder {
             };
             history.record(now, sample);
         }
-        self.sampled = Instant::now();
+        self.sample_due = Instant::now() + SAMPLE_PAUSE;
     }
 
     /// Replaces external addresses in `samples` with their DNS names. Also adds the failed DNS queries, which the DNS
