@@ -273,7 +273,9 @@ async fn removing_an_authentication_service_warns_about_its_routes() {
     let before = SERVICES.replacen(r#""Labels":{"#, labels, 1);
     let after = before.replace("shop_old", "shop_other");
     daemon.set("GET /mesh/v1/map", 200, "{}");
-    let plan = format!(r#"{{"Services":[{{"Spec":{{"Name":"shop_web",{labels}"a":"b"}}}}}}]}}"#);
+    let plan = format!(
+        r#"{{"Services":[{{"Spec":{{"Name":"shop_web",{labels}"com.docker.stack.namespace":"shop"}}}}}}]}}"#
+    );
     daemon.set("POST /mesh/v1/stacks/shop/rollback", 200, &plan);
     for (services, command, warns) in [
         (&before, &["stack", "diff", "--prune", "-c", &path, "shop"][..], true),

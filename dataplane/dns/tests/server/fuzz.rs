@@ -16,8 +16,9 @@ const BATCH: u32 = 500;
 const GROWTH: u64 = 4 << 10;
 /// Number of rounds in which the server's caches fill. Each of them measures a new baseline halfway through.
 const WARM_UP_ROUNDS: u64 = 3;
-/// Size of the full cache of upstream answers, in KiB. It limits the growth across all rounds.
-const CACHE_SIZE: u64 = 8 << 10;
+/// Size of the upstream answers that one service can have cached, in KiB: a quarter of one 8 MiB cache, and all of the
+/// other. It limits the growth across all rounds.
+const CACHE_SIZE: u64 = 10 << 10;
 
 /// A deterministic pseudorandom number generator (`SplitMix64`).
 struct SplitMix64(u64);
