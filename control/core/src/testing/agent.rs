@@ -107,12 +107,12 @@ impl FakeAgent {
         self.set.tasks.values().map(held).collect()
     }
 
-    /// Starts a new session with the leader. Task statuses that the leader did not acknowledge in the previous session
-    /// are queued to be sent again.
+    /// Starts a new session with the leader. Like the real agent, it sends every task status again, because the leader's
+    /// store may have been restored from a backup.
     pub fn begin_session(&mut self) {
         self.number = 0;
-        let pending = self.unacknowledged.drain(..).flat_map(|(_, states)| states);
-        self.unreported.extend(pending.map(|(task, _)| task));
+        self.unacknowledged.clear();
+        self.unreported.extend(self.states.keys());
     }
 
     /// Returns the next status report with its sequence number, or `None` if there is nothing to report.
