@@ -157,10 +157,13 @@ fn ordinary_operations_send_no_notification() {
             shop.run(&format!("RELEASE={} {DEPLOY} {RECIPES} shop", 2 + rounds % 2));
             shop.run("meshctl service scale shop_app=5 shop_worker=1; meshctl service run report");
             shop.run("meshctl service update -q --force shop_db; meshctl service scale shop_app=2");
-            let leader = lab.must("status --format {{.Cluster.Leader}}");
-            lab.fault(&["kill", leader.trim()]);
+            // `status` may still show the database's restart, and then exits with 1. Only a notification is a failure.
+            let status = lab.ctl(&["status", "--format", "{{.Cluster.Leader}} {{json .Problems}}"]).stdout;
+            println!("{status}");
+            let (leader, _) = status.split_once(' ').unwrap();
+            lab.fault(&["kill", leader]);
             thread::sleep(Duration::from_secs(8));
-            lab.fault(&["start", leader.trim()]);
+            lab.fault(&["start", leader]);
             wait(lab, "the cluster to be well", || lab.ctl(&["status"]).code == 0);
             assert_eq!(receiver.take(), [""; 0]);
             rounds += 1;
