@@ -43,6 +43,7 @@ fn wait_for_output(lab: &Lab, command: &str, expected: &[&str]) {
 #[ignore = "needs dnsmasq; run with `make test-full PARTS=ipv6`"]
 fn sshd_and_dns_server_see_ipv6_client_at_every_node() {
     let (lab, dir) = (Lab::up("ipv6srv", 3), TempDir::new().unwrap());
+    lab.wait_converged();
     on(&lab, "n3", "echo 1 | tee /proc/sys/net/ipv6/conf/*/disable_ipv6").ok();
     let (mounts, at) = (host_programs(&dir), dir.path().display());
     let [ssh, sshd, dnsmasq] =
