@@ -60,12 +60,14 @@ fn restore_adopts_tasks_and_fails_no_request() {
     let (lab, file) = (&shop.lab, dir.path().join("backup").display().to_string());
     meshctl_stdin(&lab.socket(1), &["swarm", "backup", &file], "correct horse").ok();
     lab.must("node update --availability pause n1");
-    for service in ["shop_db", "shop_app", "shop_proxy"] {
+    // Each thread of `orders` has its own connection to the database, and fails one request after that has been killed.
+    for (service, victims) in [("shop_db", 1), ("shop_orders", 3), ("shop_app", 1), ("shop_proxy", 1)] {
         let tasks = lab.running(service);
-        kill_task(&tasks[0]);
-        lab.wait("a task that the backup does not know", || {
+        tasks[..victims].iter().for_each(kill_task);
+        lab.wait("tasks that the backup does not know", || {
             let now = lab.running(service);
-            (now.len() == tasks.len() && now.iter().all(|task| task.id != tasks[0].id)).then_some(())
+            let is_new = |task: &RunningTask| tasks[..victims].iter().all(|old| old.id != task.id);
+            (now.len() == tasks.len() && now.iter().all(is_new)).then_some(())
         });
     }
     // The application's pools still have connections to the killed tasks.

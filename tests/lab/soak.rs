@@ -97,6 +97,8 @@ fn tolerated(name: &str, before: u64) -> u64 {
     match name.split_once(' ') {
         // An LRU map frees entries only when it is full, and a subnet reuses kept addresses only then.
         Some(("cached", _) | ("entries", "KEPT_ADDRESSES")) => u64::MAX,
+        // The flow history (6 MiB) and redb's page cache (8 MiB) are bounded, but fill only during the run.
+        Some(("KiB", "meshd")) => before * 3 / 2 + 8192 + (14 << 10),
         Some(("KiB", _)) => before * 3 / 2 + 8192,
         Some(("entries", "FLOWS")) => before + 100,
         Some(("descriptors" | "entries", _)) => before + 8,
