@@ -71,7 +71,9 @@ impl<'a> Desk<'a> {
 
     /// Starts the S3 server `weed`.
     pub fn start_s3(&self) -> KillOnDrop {
-        let mut command = Command::new("weed");
+        // Its components meet at fixed socket paths in /tmp, where they would reach another test's server.
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-ec", r#"mount --bind . /tmp; cd /tmp; exec weed "$@""#, "weed"]);
         command.args(["server", "-s3", "-dir=.", "-volume.max=100", "-master.volumeSizeLimitMB=1024"]);
         command.arg(format!("-ip={CLIENT_ADDRESS}"));
         self.serve(command.envs([("AWS_ACCESS_KEY_ID", "mesh"), ("AWS_SECRET_ACCESS_KEY", S3_SECRET)]), 8333)
@@ -253,11 +255,11 @@ fn volume_is_restored_over_sftp() {
         Command::new(find_program("sshd").unwrap()).args(["-De", "-f", &format!("{dir}/sshd_config")]),
         22,
     );
-    desk.refuses(
-        1,
-        "meshctl backup setup --env-file backup.env --ssh-key user --ssh-known-hosts forged",
-        "Host key verification failed",
-    );
+    let forged =
+        desk.on(1, "meshctl backup setup --env-file backup.env --ssh-key user --ssh-known-hosts forged");
+    let reasons =
+        ["Host key verification failed", "check the server's address, its key in --ssh-known-hosts"];
+    assert!(forged.code == 1 && reasons.iter().any(|it| forged.stderr.contains(it)), "{forged:?}");
     start_database(&desk, "--ssh-key user --ssh-known-hosts known");
     desk.on(1, "meshctl backup run").ok();
     fs::write(in_volume(&lab, "note").unwrap(), "newer").unwrap();

@@ -261,6 +261,12 @@ impl Restic {
                 ResticError::Unopened(text)
             }
             text if text.contains("repository is already locked") => ResticError::Locked(text),
+            // restic can exit before it has passed on ssh's reason.
+            text if text.contains("unable to start the sftp session") && !text.contains(SSH_PREFIX) => {
+                ResticError::Failed(
+                    text + "; check the server's address, its key in --ssh-known-hosts, and --ssh-key",
+                )
+            }
             text => ResticError::Failed(text),
         }
     }
