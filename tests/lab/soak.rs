@@ -176,8 +176,6 @@ impl Soak<'_> {
 
     /// Backs up under load, deletes all orders and restores them. Every order that was confirmed before must return.
     fn restore(&self) {
-        // A scheduled backup would save the empty table.
-        self.orders.shop.run("meshctl backup setup --schedule '0 0 29 2 *'");
         let confirmed = self.orders.confirmed();
         self.orders.during(|| self.change(Change::Backup, 0));
         self.orders.shop.sql("DELETE FROM orders");
@@ -285,6 +283,8 @@ fn changes_and_faults_lose_no_order_and_leak_nothing() {
             thread::sleep(due.saturating_sub(begun.elapsed()));
         }
     });
+    // A scheduled backup would count as a leak, and would save the empty table during the restore.
+    orders.shop.run("meshctl backup setup --schedule '0 0 29 2 *'");
     soak.step("drain n2 and n3 again", gather);
     soak.step("orders", |it| {
         orders.assert_stored_once(&orders.confirmed());
