@@ -226,6 +226,10 @@ async fn check_after_link_reset(checker: Checker<'_>, peers: &[Ipv4Addr]) -> Pat
 fn merge_statuses(known: &mut PathStatuses, found: &PathStatuses) -> bool {
     let mut has_changed = false;
     for (peer, status) in found {
+        // A failing check is slow, so it can end after a later check that has seen the repair.
+        if known.get(peer).is_some_and(|it| it.checked_at > status.checked_at) {
+            continue;
+        }
         let before = known.remove(peer).unwrap_or_default();
         let status =
             known.entry(*peer).or_insert(PathStatus { mtu: status.mtu.or(before.mtu), ..status.clone() });
@@ -235,4 +239,22 @@ fn merge_statuses(known: &mut PathStatuses, found: &PathStatuses) -> bool {
         has_changed |= (before.mtu, &before.faults) != (status.mtu, &status.faults);
     }
     has_changed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_check_does_not_overwrite_later_one() {
+        let (peer, start) = (Ipv4Addr::new(192, 0, 2, 2), Instant::now());
+        let check = |second, faults| {
+            let checked_at = Some(start + Duration::from_secs(second));
+            PathStatuses::from([(peer, PathStatus { faults, checked_at, ..PathStatus::default() })])
+        };
+        let mut known = check(1, Vec::new());
+        assert!(!merge_statuses(&mut known, &check(0, vec![PathFault::Probes])));
+        assert_eq!(known[&peer].faults, []);
+        assert!(merge_statuses(&mut known, &check(2, vec![PathFault::Probes])));
+    }
 }

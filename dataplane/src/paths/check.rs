@@ -40,6 +40,8 @@ pub struct PathStatus {
     pub round_trip: Option<Duration>,
     /// Faults that were detected. Empty if the path is healthy.
     pub faults: Vec<PathFault>,
+    /// The start of the check.
+    pub checked_at: Option<Instant>,
 }
 
 impl PathStatus {
@@ -106,7 +108,8 @@ enum Transport {
 impl Checker<'_> {
     /// Checks the path to `peer`. Takes a few round trips on a healthy path, and several seconds otherwise.
     pub async fn check(self, peer: Ipv4Addr) -> PathStatus {
-        match tokio::try_join!(self.check_tunnel(peer), self.answers_probes(peer)) {
+        let checked_at = Some(Instant::now());
+        let status = match tokio::try_join!(self.check_tunnel(peer), self.answers_probes(peer)) {
             Ok((mut status, answers)) => {
                 status.faults.extend((!answers).then_some(PathFault::Probes));
                 status
@@ -115,7 +118,8 @@ impl Checker<'_> {
                 faults: vec![PathFault::Unsent { reason: error.to_string() }],
                 ..PathStatus::default()
             },
-        }
+        };
+        PathStatus { checked_at, ..status }
     }
 
     /// Tests whether frames sent with `XDP_TX` are delivered between this node and `peer`. Returns `None` if the test
@@ -147,7 +151,7 @@ impl Checker<'_> {
         match self.open(peer, Transport::Tunnel)?.lost().await? {
             SAMPLE => return Ok(closed),
             lost if lost > SAMPLE / 10 => {
-                return Ok(PathStatus { mtu: None, round_trip, faults: vec![PathFault::Loss] });
+                return Ok(PathStatus { round_trip, faults: vec![PathFault::Loss], ..PathStatus::default() });
             }
             _ => {}
         }
@@ -163,6 +167,7 @@ impl Checker<'_> {
             mtu: Some(mtu),
             round_trip,
             faults: Vec::from_iter((!has_good_checksums).then_some(PathFault::Checksums)),
+            checked_at: None,
         })
     }
 
