@@ -188,7 +188,7 @@ fn example_stack_survives_task_that_fills_its_node() {
     });
     shop.assert_stored(&loads);
     let findings = lab.ctl(&["doctor"]).stdout;
-    let findings: String = findings.lines().take_while(|it| !it.contains("if this node is lost")).collect();
+    let findings: String = findings.lines().take_while(|it| !it.starts_with("ADVICE")).collect();
     assert!(findings.contains("task bomb.1.") && !findings.contains("shop_"), "{findings}");
     // `doctor` reports an eviction for only five minutes.
     let tasks = lab.must("node ps --no-trunc n1");
