@@ -282,7 +282,8 @@ fn example_stack_loses_no_orders_during_updates_and_drain() {
     let commands = documented_commands();
     let swap_client = |command: &String| match command.split_once("docker stack") {
         Some((before, after)) => format!("{before}meshctl stack{after}"),
-        None => command.replace("meshctl stack", "docker stack"),
+        // Unlike meshctl, Docker's CLI does not wait by default.
+        None => command.replace("meshctl stack", "docker stack").replace("deploy", "deploy --detach=false"),
     };
     let swapped = commands.iter().map(swap_client).collect();
     for commands in &[commands, swapped][..count(1, 2)] {
