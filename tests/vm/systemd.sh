@@ -175,6 +175,8 @@ cluster_works_with_ufw() {
     on_both 'for port in 2377/tcp 4789/udp 7946/udp; do ufw allow $port; done; ufw --force enable' >/dev/null
     published_port_works
     names_and_egress_work
+    eventually on 1 'meshctl doctor | grep "a firewall may block the gateway"'
+    on_both 'ufw allow 80/tcp; ufw allow 443/tcp' >/dev/null
     eventually on 1 'meshctl doctor'
 }
 
