@@ -230,8 +230,10 @@ pub async fn update(
         };
         Ok(update_service(store, found.id, version, spec, now())?)
     };
+    let keeps_image = found.is_some_and(|it| pinned.image.as_ref() == Some(&it.spec.task.container.image));
     // The commit reports a refusal, which this store may be too old to decide.
     if lookup.resolve
+        && !keeps_image
         && let Ok(transaction) = build(&store)
     {
         check_new_image(&api, &store, &transaction).await?;
