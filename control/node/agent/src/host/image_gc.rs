@@ -198,7 +198,7 @@ impl ImageCollector {
         for task in tasks.iter().filter(|task| repository(&task.launch.image) == repository(reference)) {
             let request = ImageLoginRequest { task_id: task.launch.id.to_string() };
             if let Ok(response) = call(self.leader().ok()?.login(request)).await
-                && let Ok(Some(login)) = Login::from_json(&response.login)
+                && let Some(login) = Login::from_stored(&response.login)
             {
                 return Some(login);
             }

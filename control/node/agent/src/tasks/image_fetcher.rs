@@ -270,7 +270,7 @@ impl ImageFetcher {
         let response = result.map_err(|_| FetchError::NoManager)?.map_err(FetchError::Manager)?;
         tracing::info!(%task, image, "pulling an image from its registry");
         let (steps, _) = mpsc::unbounded_channel();
-        let login = Login::from_json(&response.into_inner().login).unwrap_or_default();
+        let login = Login::from_stored(&response.into_inner().login);
         self.images.pull(image, login, steps).await.map_err(FetchError::Registry)
     }
 

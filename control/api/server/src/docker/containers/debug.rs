@@ -121,7 +121,7 @@ pub async fn obtain_image(
     let images = api.backend.images();
     if pull {
         let (steps, _) = mpsc::unbounded_channel();
-        return Ok(images.pull(&reference, Login::from_json(&login).unwrap_or_default(), steps).await?);
+        return Ok(images.pull(&reference, Login::from_stored(&login), steps).await?);
     }
     let archive = Body::from_stream(messages.map_ok(|message| message.data));
     api.image_uploads.stream_to(archive, |archive| images.receive(archive, &reference)).await.map(drop)
