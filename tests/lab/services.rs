@@ -68,8 +68,10 @@ fn service_update_command_exits_with_error_if_new_tasks_fail() {
     let lab = Lab::up("failing", NODES);
     lab.ctl(&["service", "create", "--name", "web", "--replicas", "3", "mesh/whoami:1"]).ok();
 
-    let refused = lab.ctl(&["service", "update", "--image", "mesh/nothing:1", "web"]);
-    assert!(refused.code == 1 && refused.stderr.contains("which no node has"), "{refused:?}");
+    for order in ["--update-order=stop-first", "--update-order=start-first"] {
+        let refused = lab.ctl(&["service", "update", order, "--image", "mesh/nothing:1", "web"]);
+        assert!(refused.code == 1 && refused.stderr.contains("which no node has"), "{refused:?}");
+    }
     assert_eq!(images(&lab, "web"), [("mesh/whoami:1".to_owned(), 3)].into());
 
     let forced = ["service", "update", "--no-resolve-image", "--image", "mesh/nothing:1", "web"];

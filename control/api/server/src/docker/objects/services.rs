@@ -250,12 +250,11 @@ pub async fn update(
     Ok(JsonResponse(CreateResponse { warnings, ..CreateResponse::default() }))
 }
 
-/// Fails if `transaction` would stop a running task in favour of a new image that does not exist.
+/// Fails if `transaction` would replace a running task by one whose image does not exist.
 async fn check_new_image(api: &ClusterApi, store: &Store, transaction: &Transaction) -> Result<(), ApiError> {
     for write in &transaction.writes {
         if let Write::Put { object: Object::Service(new), .. } = write
             && let Some(old) = store.service(new.id)
-            && new.stops_first()
             && new.spec.task.container.image != old.spec.task.container.image
         {
             let bypass = "meshctl service update --no-resolve-image";
