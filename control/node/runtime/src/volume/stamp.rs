@@ -3,8 +3,10 @@
 //! The stamp is a file next to the volume's data directory. Tasks cannot reach it, and it disappears with the data even
 //! if the volume is removed directly through a Docker Engine.
 
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use mesh_core::label::{Parsed, VolumeValues};
 use mesh_core::object::{CopyState, Stamp, StampAction, VolumeCopy, VolumeReport};
@@ -31,6 +33,11 @@ pub fn read_stamp(mountpoint: &Path) -> Option<Stamp> {
         .ok()?
 }
 
+/// Returns the time of the first call for this volume's `directory`. It stands in on a file system without birth times.
+fn first_seen(directory: &Path) -> io::Result<SystemTime> {
+    File::options().create(true).append(true).open(directory.join("mesh-seen"))?.metadata()?.modified()
+}
+
 impl Volume {
     /// Returns the description of this copy that the managers use.
     pub fn copy(&self) -> VolumeCopy {
@@ -48,7 +55,8 @@ impl Volume {
     /// Returns the birth time of the volume's directory. A Docker Engine instead reports the time of the directory's last
     /// change, which every backup advances. Blocking.
     fn born_at(&self) -> Option<Timestamp> {
-        let created = self.mountpoint.parent()?.metadata().ok()?.created().ok()?;
+        let directory = self.mountpoint.parent()?;
+        let created = directory.metadata().ok()?.created().or_else(|_| first_seen(directory)).ok()?;
         Some(Timestamp::ZERO + created.duration_since(UNIX_EPOCH).ok()?)
     }
 
@@ -145,5 +153,48 @@ impl NamedVolume {
             volume.write_stamp(stamp)
         })
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    mod needs_root {
+        use std::time::Duration;
+        use std::{fs, thread};
+
+        use nix::mount::{MsFlags, mount};
+        use nix::sched::{CloneFlags, unshare};
+
+        use super::super::*;
+
+        #[test]
+        fn recreated_volume_is_younger_without_birth_times() {
+            const NONE: Option<&str> = None;
+            let top = tempfile::tempdir().unwrap();
+            let directory = top.path().join("logs");
+            let volume = Volume {
+                spec: VolumeSpec::default(),
+                mountpoint: directory.join("_data"),
+                created_at: Timestamp::ZERO,
+                users: Vec::new(),
+                stamp: None,
+            };
+            let create = || {
+                fs::create_dir_all(&volume.mountpoint).unwrap();
+                assert!(directory.metadata().unwrap().created().is_err());
+                let born_at = volume.born_at().unwrap();
+                thread::sleep(Duration::from_millis(30));
+                assert_eq!(volume.born_at(), Some(born_at));
+                fs::remove_dir_all(&directory).unwrap();
+                born_at
+            };
+            let on_ramfs = || {
+                unshare(CloneFlags::CLONE_NEWNS).unwrap();
+                mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE).unwrap();
+                mount(NONE, top.path(), Some("ramfs"), MsFlags::empty(), NONE).unwrap();
+                assert!(create() < create());
+            };
+            thread::scope(|scope| scope.spawn(on_ramfs).join()).unwrap();
+        }
     }
 }
