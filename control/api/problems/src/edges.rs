@@ -147,8 +147,9 @@ impl EdgeOutcomes {
             && (is_frequent(self.recent) || (is_sparse && is_spread && is_frequent(self.minute)))
     }
 
-    /// Returns a finding if the attempts have failed in several minutes, and none has succeeded since. A change of
-    /// either service may have repaired the edge, so earlier failures do not count.
+    /// Returns a finding if the attempts have failed in several minutes, and none has succeeded since. Fewer failures
+    /// are advice if nothing has succeeded for an hour. A change of either service may have repaired the edge, so earlier
+    /// failures do not count.
     fn broken(&self, facts: &Facts) -> Option<Finding> {
         let (Edge { caller, target, port, .. }, store) = (&self.edge, &facts.store);
         let changed_at = |party: &Party| {
@@ -160,17 +161,21 @@ impl EdgeOutcomes {
         let unchanged = facts.now.since(changed_at).as_secs().min(HISTORY_SECS) / MINUTE_SECS;
         let failed =
             self.hour.failed & ((1 << unchanged.min(self.hour.succeeded.trailing_zeros().into())) - 1);
-        (failed.count_ones() >= FAILED_MINUTES_MIN).then(|| {
-            let minutes = failed.ilog2() + 1;
-            let cause =
-                format!("all attempts from {caller} to port {port} failed in the last {minutes} minutes");
+        let is_certain = failed.count_ones() >= FAILED_MINUTES_MIN;
+        (is_certain || (failed != 0 && self.hour.succeeded == 0)).then(|| {
+            let (severity, period) = if is_certain {
+                (Warning, format!("{} minutes", failed.ilog2() + 1))
+            } else {
+                (Advice, "hour, but there were only a few".to_owned())
+            };
+            let cause = format!("all attempts from {caller} to port {port} failed in the last {period}");
             let next = if self.is_http {
                 format!("meshctl service logs --tail 50 {target}")
             } else {
                 self.next_command(facts)
             };
-            let problem = Problem::new(Kind::RequestsFailing, Warning, cause, next);
-            Finding::cause(problem.of(SubjectKind::Service.named(target)))
+            let problem = Problem::new(Kind::RequestsFailing, severity, cause, next);
+            Finding { explains_others: is_certain, ..problem.of(SubjectKind::Service.named(target)).into() }
         })
     }
 

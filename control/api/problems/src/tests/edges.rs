@@ -152,6 +152,7 @@ fn after_rare_requests(requests: &str, change: fn(&mut ServiceSpec)) -> Vec<Stri
 #[test]
 fn rare_requests_fail_only_if_none_succeeds() {
     assert_eq!(after_rare_requests("oxxx", |_| {}), ["warning service web requests-failing"]);
+    assert_eq!(after_rare_requests("xx", |_| {}), ["advice service web requests-failing"]);
     for requests in ["xxoxx", "xxxo", "aaaa"] {
         assert_eq!(after_rare_requests(requests, |_| {}), [""; 0], "{requests}");
     }

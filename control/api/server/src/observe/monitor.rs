@@ -213,7 +213,9 @@ async fn keep_probing(api: &ObserveApi, mut checked: watch::Receiver<()>) {
             ports_due = Instant::now() + PORT_TEST_PAUSE;
             diagnostics::test_gateway_ports(api).await;
         }
-        let unexplained = problems.into_iter().filter(|it| it.kind == ProblemKind::RequestsFailing);
+        let unexplained = problems
+            .into_iter()
+            .filter(|it| it.kind == ProblemKind::RequestsFailing && it.severity > Severity::Advice);
         let earlier = std::mem::replace(&mut failing, unexplained.map(|it| it.subject).collect());
         if !failing.is_subset(&earlier) {
             drop(diagnostics::gather(api, Depth::Active).await);
