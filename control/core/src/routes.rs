@@ -5,7 +5,7 @@ pub(crate) mod nesting;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mesh_route::{Host, Prefix, READINESS_PATH, Route, Scheme, Users};
+use mesh_route::{DRAIN_LIMIT, Host, Prefix, READINESS_PATH, Route, Scheme, Users};
 
 use crate::label::{self, GatewayValues, OFF, excerpt, option_for, route_option};
 use crate::object::{Node, Service};
@@ -231,12 +231,33 @@ pub fn no_gateway_warning(store: &Store) -> Option<&'static str> {
     )
 }
 
+/// Returns a warning if a change from `old` to `new` removes a route whose requests get less time than the user expects.
+fn removal_warning(old: &ServiceSpec, new: &ServiceSpec) -> Option<String> {
+    let is_cut =
+        |it: &&Route| new.route_like(it).is_none() && new.routing().ports().all(|port| port != it.port);
+    let route = old.routing().routes.iter().find(is_cut)?;
+    if new.uses_gateway() {
+        return Some(format!(
+            "route {route} was the last one to port {}, so its requests end at once",
+            route.port
+        ));
+    }
+    let limit = DRAIN_LIMIT.as_secs();
+    (new.labels.parsed().drain? > DRAIN_LIMIT).then(|| {
+        format!(
+            "label {} does not apply to the removed route {route}, whose requests end in {limit}s",
+            label::DRAIN
+        )
+    })
+}
+
 /// Returns the messages for a user whose request for `service` has changed the store from `before` to `after`.
 pub fn warnings(before: &Store, after: &Store, service: &Service) -> Vec<String> {
     let (spec, old) = (&service.spec, before.service(service.id));
     let mut all: Vec<_> =
         idle_options(spec).map(|(key, need)| format!("label {key} applies to no {need}")).collect();
     all.extend(crate::requests::warnings(old.map(AsRef::as_ref), service));
+    all.extend(old.and_then(|old| removal_warning(&old.spec, spec)));
     all.extend(no_gateway_warning(after).filter(|_| spec.uses_gateway()).map(str::to_owned));
     all.extend(
         exposures(spec).filter(|it| old.is_none_or(|old| exposures(&old.spec).all(|known| known != *it))),

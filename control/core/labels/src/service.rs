@@ -73,7 +73,8 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
         if_invalid: None => "`0`",
     }
 
-    /// Limits how long a stopping task's connections get to finish before the task receives its stop signal.
+    /// Limits how long a stopping task's connections get to finish before the task receives its stop signal. The tasks of a
+    /// removed service receive it at once.
     DRAIN = "mesh.drain" => drain: Option<Duration> {
         since: 4,
         parse: |value| duration(value.text).map(Some) => "A duration, such as `30s`",

@@ -307,6 +307,24 @@ fn new_port_and_route_inside_other_service_cause_warnings() {
 }
 
 #[test]
+fn removed_route_causes_warning_if_its_requests_end_early() {
+    for (labels, expected) in [
+        ("https=a:1,b:1", Some("route c was the last one to port 2")),
+        ("drain=1m", Some("mesh.drain does not apply")),
+        ("https=a:1,c:2", None),
+        ("drain=30s", None),
+    ] {
+        let mut fixture = Fixture::with_passwords();
+        let id = fixture.service(routed("web", "https=a:1,b:1,c:2")).unwrap();
+        let before = fixture.store.clone();
+        fixture.relabel(id, labels).unwrap();
+        let all = crate::routes::warnings(&before, &fixture.store, fixture.store.service(id).unwrap());
+        let warning = all.iter().find(|it| it.contains("requests end"));
+        assert_eq!(warning.map(|it| it.contains(expected.unwrap_or("?"))), expected.map(|_| true), "{all:?}");
+    }
+}
+
+#[test]
 fn exposure_causes_warning_when_it_begins() {
     for (first, added, expected) in [
         ("https=a.b:1", ".basic-auth=one", "route a.b/x lies inside"),
