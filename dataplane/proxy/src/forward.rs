@@ -121,7 +121,7 @@ pub(crate) struct Target<'a> {
     /// The [`Task::id`] of the task to use, unless that task is draining.
     pub sticky: Option<u64>,
     /// Whether an HTTP/1 connection closes after any request with a body. A task that ignores a body would read it as a
-    /// further request, to which no access rule was applied.
+    /// further request, to which no access rule was applied, or whose response another client would receive.
     pub isolates_body: bool,
     /// Whether the request waits during a [hold](Upstream::hold_until).
     pub may_wait: bool,

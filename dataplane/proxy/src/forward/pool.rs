@@ -92,10 +92,9 @@ struct Key {
     port: u16,
     /// The ID of the [`owner`].
     owner: Option<u64>,
-    /// The [`Caller::id`] and the address of the client whose body an HTTP/1 connection has carried. A task that leaves a
-    /// body unread takes it for the start of the next request, which must not be another client's. Clients behind NAT
-    /// share an address, and clients behind a trusted proxy share a caller.
-    uploader: Option<(u64, IpAddr)>,
+    /// The [`Caller::id`] of the client whose body an HTTP/1 connection has carried. A task that leaves a body unread takes
+    /// it for the start of the next request, which must not be another client's.
+    uploader: Option<u64>,
     is_http2: bool,
     tls: Option<ServerName<'static>>,
 }
@@ -246,7 +245,7 @@ impl Task {
         };
         self.in_flight.fetch_add(1, Relaxed);
         let mut lease = Lease { task: Arc::clone(self), is_fresh: false, sender: None, reuse: None };
-        let uploader = key.owner.is_none().then_some((target.caller.id, target.client));
+        let uploader = key.owner.is_none().then_some(target.caller.id);
         let mut resent = 0;
         loop {
             key.uploader = uploader;

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use hyper::HeaderMap;
-use hyper::header::{HOST, HeaderName, HeaderValue};
+use hyper::header::{FORWARDED, HOST, HeaderName, HeaderValue, VIA};
 
 use super::protocol::Settings;
 use crate::forward::headers::{host, list, remove_if};
@@ -44,6 +44,8 @@ pub struct Origin {
     pub is_secure: bool,
     /// Whether a trusted proxy has sent the request.
     is_proxied: bool,
+    /// Whether a proxy, trusted or not, may send the requests of other clients over the same connection.
+    pub shares_connection: bool,
 }
 
 impl Settings {
@@ -57,7 +59,8 @@ impl Settings {
 impl Origin {
     pub fn of(headers: &HeaderMap, peer: IpAddr, is_tls: bool, settings: &Settings) -> Self {
         if settings.proxy_protocol || !settings.trusts(peer) {
-            return Self { client: peer, is_secure: is_tls, is_proxied: false };
+            let shares_connection = [FOR, FORWARDED, VIA].iter().any(|it| headers.contains_key(it));
+            return Self { client: peer, is_secure: is_tls, is_proxied: false, shares_connection };
         }
         let (mut client, mut hops) = (peer, list(headers, FOR).map(String::from_utf8_lossy));
         while settings.trusts(client)
@@ -67,7 +70,7 @@ impl Origin {
             client = address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()).to_canonical();
         }
         let is_secure = list(headers, PROTO).next_back().map_or(is_tls, |it| matches!(it, b"https" | b"wss"));
-        Self { client, is_secure, is_proxied: true }
+        Self { client, is_secure, is_proxied: true, shares_connection: true }
     }
 
     /// Returns this origin as if the client had connected directly. A CDN passes on the headers that it does not set.

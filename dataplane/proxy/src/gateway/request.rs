@@ -306,9 +306,8 @@ impl<'a> Router<'a> {
         if self.has_replaced || !self.exchange.upload.is_empty() {
             self.exchange.head.extensions.clear();
         }
-        self.exchange
-            .forward(&service.balancer, Target { isolates_body: service.is_restricted, ..target })
-            .await
+        let isolates_body = service.is_restricted || self.origin.shares_connection;
+        self.exchange.forward(&service.balancer, Target { isolates_body, ..target }).await
     }
 }
 

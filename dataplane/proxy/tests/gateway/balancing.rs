@@ -184,19 +184,23 @@ async fn grpc_call_to_http1_service_blames_no_task() {
 async fn unread_body_never_precedes_request_of_another_client() {
     const RESPONSE: &str = "HTTP/1.1 204 OK\r\n\r\n";
     let (mut world, listener, _task) = with_reserve(Options::default()).await;
-    world.table.settings.trusted_proxies = vec!["127.0.0.1/32".parse().unwrap()];
-    world.apply();
-    for is_behind_proxy in [false, true] {
-        let mut client =
-            open(world.http, &(keep_alive("POST /", "Content-Length: 10\r\n") + "GET /evil?")).await;
+    let forwarded = "X-Forwarded-For: 192.0.2.7\r\n";
+    for (is_trusted, header) in
+        [(false, ""), (false, forwarded), (false, "Via: 1.1 cdn\r\n"), (true, forwarded)]
+    {
+        world.table.settings.trusted_proxies =
+            Vec::from_iter(is_trusted.then(|| "127.0.0.1/32".parse().unwrap()));
+        world.apply();
+        let post = keep_alive("POST /", &format!("{header}Content-Length: 10\r\n"));
+        let mut client = open(world.http, &(post + "GET /evil?")).await;
         let (mut poisoned, _) = answer(&listener, "").await;
         read_until(&mut poisoned, "GET /evil?").await;
         write(&mut poisoned, RESPONSE).await;
         read_until(&mut client, "\r\n\r\n").await;
-        if is_behind_proxy {
-            write(&mut client, &request("GET /", "X-Forwarded-For: 192.0.2.7\r\n")).await;
-        } else {
+        if header.is_empty() {
             client = open(world.http, &request("GET /", "")).await;
+        } else {
+            write(&mut client, &request("GET /", header)).await;
         }
         answer(&listener, "HTTP/1.0 204 OK\r\n\r\n").await;
         assert_eq!((statuses(&rest(client).await), rest(poisoned).await), (vec![204], String::new()));
