@@ -75,6 +75,23 @@ async fn old_versions_are_removed_with_their_last_revision() {
 }
 
 #[tokio::test]
+async fn deployer_cannot_tell_whether_a_volume_exists() {
+    let client = Client::manager();
+    let sharing = |name: &str| {
+        let mut wanted = stack("MQ==");
+        wanted["SharedVolumes"] = json!([name]);
+        wanted.to_string()
+    };
+    client.post(DEPLOY, &sharing("taken")).await;
+    let (addr, deployer) = (listen(&client).await, TestUser::add(&client, "ci", "deployer").await);
+    for name in ["taken", "free"] {
+        let response = deployer.send(addr, request(&format!("POST {DEPLOY}"), &sharing(name))).await.unwrap();
+        assert_eq!(response.status(), StatusCode::OK, "{name}");
+        assert_eq!(client.replicated.store().volume(name).is_some(), name == "taken");
+    }
+}
+
+#[tokio::test]
 async fn deployer_changes_only_what_runs_inside_its_stack() {
     let client = Client::manager();
     client.post("/secrets/create", r#"{"Name":"shop_foreign","Data":"MA=="}"#).await;

@@ -287,7 +287,9 @@ impl Resolved {
             })?;
         }
         let shared = request.shared_volumes.iter().map(String::as_str);
-        for name in shared.chain(ServiceSpec::shared_volumes(&request.services)) {
+        let shared = shared.chain(ServiceSpec::shared_volumes(&request.services));
+        // A deployer cannot add a mount, and the refusal of a new volume would reveal which names exist.
+        for name in shared.filter(|_| !options.is_deployer) {
             add("volume", name, &|store| Ok(share_volume(store, name, now())))?;
         }
         let secrets = put_contents::<SecretKind>(&mut deployment, &request.secrets)?;
