@@ -346,17 +346,21 @@ pub(crate) fn find(facts: &Facts, findings: &mut Vec<Finding>) {
     // The calls to services come first, so that the limit applies to the outside destinations.
     edges.sort_by_key(|it| it.edge.target.service().is_none());
     for it in edges {
-        let count = counts.entry(it.owner()).or_default();
-        let is_listed = |failed| *count < CALLER_EDGES_MAX && it.is_failing(failed);
-        let denied = is_listed(|it| it.denied).then(|| it.denied(facts));
-        let failing = is_listed(Outcomes::failed).then(|| it.failing(facts));
-        let failing = failing.or_else(|| it.broken(facts).filter(|_| *count < CALLER_EDGES_MAX));
-        let found: Vec<_> = denied.into_iter().chain(failing).collect();
-        *count += found.len();
+        let denied = it.is_failing(|it| it.denied).then(|| it.denied(facts));
+        let failing =
+            if it.is_failing(Outcomes::failed) { Some(it.failing(facts)) } else { it.broken(facts) };
+        // Advice has its own limit, so that it cannot hide an outage.
+        let has_room = |finding: &Finding| {
+            let count = counts.entry((it.owner(), finding.problem.severity == Advice)).or_default();
+            *count += 1;
+            *count <= CALLER_EDGES_MAX
+        };
+        let found: Vec<_> = denied.into_iter().chain(failing).filter(has_room).collect();
         let [caller, target] =
             [&it.edge.caller, &it.edge.target].map(|it| Some(SubjectKind::Service.named(it.service()?)));
         if let Some(own) = caller.map(|caller| calls.entry(caller).or_default()) {
-            own.failing.extend(found.iter().map(|it| it.problem.subject.clone()));
+            own.failing
+                .extend(found.iter().filter(|it| it.explains_others).map(|it| it.problem.subject.clone()));
             own.unmeasured.extend(target.filter(|_| !it.is_http));
         }
         findings.extend(found);

@@ -115,6 +115,22 @@ fn edges_are_bounded_and_need_a_local_task() {
     assert_eq!(["n2", "n1"].map(|host| reported_by_n2(host, scan()).len()), [5, 0]);
 }
 
+#[test]
+fn advice_does_not_hide_an_outage() {
+    let mut cluster = VirtualCluster::new(2, 1);
+    start(&mut cluster, service_spec("web", 1));
+    cluster.run_for(seconds(300));
+    let mut facts = facts(&cluster);
+    report(&mut facts, 2).edges.extend((1..=9).map(|port| {
+        let (caller, target) = (Party::route("a.test"), Party::Service("web".to_owned()));
+        let edge = Edge { caller, target, port, udp: false };
+        let minute = errors(if port == 9 { 50 } else { 0 }, 0);
+        let hour = Minutes { succeeded: 0, failed: 0b10 };
+        EdgeOutcomes { edge, is_http: true, minute, half: minute, recent: minute, hour }
+    }));
+    assert_eq!(list(&facts)[0].severity, mesh_api::status::Severity::Critical);
+}
+
 /// Returns the list after the route of `web` has had one request every five minutes, through n1 and n2 in turn. `x` is
 /// a 5xx response, `o` a success, and `a` an abandoned request. `change` updates the service afterwards.
 fn after_rare_requests(requests: &str, change: fn(&mut ServiceSpec)) -> Vec<String> {
