@@ -1,5 +1,5 @@
 //! Checks that every field of a released format keeps its number and type, and that new fields are compatible. The
-//! formats are CBOR, the JSON state files, the node-to-node protocol and the layouts of the eBPF maps.
+//! formats are CBOR, the JSON of state files and nodes, the node-to-node protocol and the layouts of the eBPF maps.
 //!
 //! `tests/formats/VERSION/fields.txt` lists the fields of each release. `make fixtures` writes the file for the current
 //! version. The tests in `control/core/src/store/tests/fixtures.rs` decode sample values from the same directories.
@@ -19,15 +19,24 @@ use crate::sources::Sources;
 /// older meshd never receives them.
 const REPLICATED: [&str; 2] = ["control/core", "dataplane/shared"];
 
-/// The files and directories whose `Deserialize` types are stored as JSON, or sent to a helper process that can belong
-/// to another release.
-const JSON_SOURCES: [&str; 5] = [
+/// The files and directories whose `Deserialize` types are stored as JSON, or sent to a node or helper process that can
+/// belong to another release.
+const JSON_SOURCES: [&str; 11] = [
     "control/daemon/src/addresses.rs",
     "control/daemon/src/runtime_choice.rs",
     "control/daemon/src/state.rs",
+    "control/api/problems/src/",
+    "control/api/server/src/docker/containers/retained_logs.rs",
+    "control/api/server/src/observe/",
+    "control/core/",
     "control/node/image/src/layer.rs",
     "control/node/runtime/src/",
+    "dataplane/shared/",
+    "dataplane/src/policy.rs",
 ];
+
+/// The file in which a macro defines the traffic counters.
+const COUNTS: &str = "dataplane/shared/traffic/src/counts.rs";
 
 const PROTOCOL: &str = "control/cluster/rpc/proto/mesh.proto";
 
@@ -157,6 +166,21 @@ fn add_map_layouts(members: &mut Members, text: &str) {
     }
 }
 
+/// Adds the fields of `Counts` in the Rust source `text`. They are in a macro's definition and in its arguments.
+fn add_counts(members: &mut Members, text: &str) {
+    let mut number = None;
+    for line in text.lines().map(str::trim) {
+        let field = match line.split_once(' ') {
+            Some(("pub", field)) => number.take().zip(Some(field)),
+            other => other.filter(|(number, field)| number.parse::<u8>().is_ok() && field.contains(": ")),
+        };
+        if let Some((number, field)) = field.filter(|(_, field)| !field.starts_with('$')) {
+            add(members, "macro Counts", &format!("n({number})"), field.trim_end_matches(','), true);
+        }
+        number = line.strip_prefix("#[n(").and_then(|it| it.strip_suffix(")]")).or(number);
+    }
+}
+
 /// Returns the fields, enum variants and RPC methods of all CBOR, JSON, protobuf and eBPF map types in `sources`.
 fn members(sources: &Sources) -> Members {
     let mut members = Members::new();
@@ -167,6 +191,9 @@ fn members(sources: &Sources) -> Members {
         }
         if text.contains("Deserialize") && JSON_SOURCES.iter().any(|prefix| path.starts_with(prefix)) {
             Format::Json.add_types(&mut members, &format!("json {path}"), text);
+        }
+        if path == COUNTS {
+            add_counts(&mut members, text);
         }
         if package == "ebpf/abi" {
             add_map_layouts(&mut members, text);
@@ -210,7 +237,9 @@ fn encoded_types_are_compatible_with_release_fixtures() {
     let current = members(&Sources::of_repository());
     // A format that is no longer found would be missing from the next release's list, and so never be checked.
     let json = JSON_SOURCES.map(|path| format!("json {path}"));
-    for owner in json.iter().map(String::as_str).chain(["control/core ", "protobuf ", "bpf "]) {
+    for owner in
+        json.iter().map(String::as_str).chain(["control/core ", "protobuf ", "bpf ", "macro Counts "])
+    {
         assert!(current.keys().any(|line| line.starts_with(owner)), "found no fields of {owner}");
     }
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("formats");
@@ -264,6 +293,8 @@ fn incompatible_changes_are_detected() {
     assert_errors("control/core/src/spec.rs", template, "#[n(0)] min: u8, #[n(1)] max: u8", &cbor);
     let json = [("OLD, #[serde(default)] max: u8", ""), ("OLD, max: u8", required), ("low: u8", changed)];
     assert_errors(JSON_SOURCES[0], "#[derive(Deserialize)] struct State { FIELDS }", "min: u8", &json);
+    let counts = [("OLD\n5 reset: Reset,", ""), ("#[n(1)]\npub open: u64,\n4 sent: Sent,", changed)];
+    assert_errors(COUNTS, "counts! {\nFIELDS\n}", "#[n(0)]\npub open: u64,\n4 sent: Sent,", &counts);
     let protobuf = [("OLD\n  bool max = 2;", ""), ("  bool min = 2;", changed)];
     assert_errors(PROTOCOL, "message Hello {\nFIELDS\n}", "  bool min = 1; // Comment.", &protobuf);
     let map = [("OLD\npub max: u8,", ""), ("pub max: u8,\nOLD", changed)];

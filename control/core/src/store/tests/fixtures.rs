@@ -50,7 +50,7 @@ fn fixtures() -> BTreeMap<&'static str, Vec<u8>> {
 
 #[test]
 fn state_is_compatible_with_release_fixtures() {
-    // Check the fixtures that a release would record now, so that this test also works before the first release.
+    // Also check the fixtures that the next release would record.
     let current = fixtures();
     check(|name| current[name].clone());
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats");
