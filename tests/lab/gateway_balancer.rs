@@ -257,3 +257,25 @@ fn stopping_gateway_finishes_its_requests() {
         download(command);
     }
 }
+
+#[test]
+#[ignore = "waits for a TCP keepalive probe; run `make test-full`"]
+fn request_ends_if_its_port_loses_its_last_route() {
+    let lab = Lab::up("lastport", 2);
+    lab.must(&format!(
+        "service create -q --name web --label mesh.http={HOST}:80,other.test:81 mesh/whoami:1"
+    ));
+    wait_served(&lab, [1, 2], &format!("http://{HOST}/"));
+    let streams = [1, 2].map(|node| {
+        let mut stream = lab.client(|| TcpStream::connect(on(node, 80))).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        write!(stream, "GET /stream?seconds=600 HTTP/1.1\r\nHost: {HOST}\r\n\r\n").unwrap();
+        stream.read_exact(&mut [0]).unwrap();
+        stream
+    });
+    lab.must("service update -d --label-add mesh.http=other.test:81 web");
+    for stream in streams {
+        let end = std::io::read_to_string(stream).map_err(|error| error.kind());
+        assert!(matches!(end, Ok(_) | Err(std::io::ErrorKind::ConnectionReset)), "{end:?}");
+    }
+}

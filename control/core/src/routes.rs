@@ -238,7 +238,7 @@ fn removal_warning(old: &ServiceSpec, new: &ServiceSpec) -> Option<String> {
     let route = old.routing().routes.iter().find(is_cut)?;
     if new.uses_gateway() {
         return Some(format!(
-            "route {route} was the last one to port {}, so its requests end at once",
+            "route {route} was the last one to port {}, so its requests in progress fail",
             route.port
         ));
     }

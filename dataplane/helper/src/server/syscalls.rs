@@ -102,6 +102,7 @@ pub fn restrict(sandbox: &Sandbox) -> seccompiler::Result<()> {
     if sandbox.connects {
         allow(libc::SYS_setsockopt, &[(1, Eq, libc::IPPROTO_IP), (2, Eq, libc::IP_BIND_ADDRESS_NO_PORT)])?;
         allow(libc::SYS_setsockopt, &[(1, Eq, libc::SOL_SOCKET), (2, Eq, libc::SO_KEEPALIVE)])?;
+        allow(libc::SYS_setsockopt, &[(1, Eq, libc::IPPROTO_TCP), (2, Eq, libc::TCP_KEEPIDLE)])?;
         allow(libc::SYS_setsockopt, &[(1, Eq, libc::SOL_SOCKET), (2, Eq, libc::SO_RCVBUF)])?;
         allow(libc::SYS_setsockopt, &[(1, Eq, libc::IPPROTO_TCP), (2, Eq, libc::TCP_NOTSENT_LOWAT)])?;
         for family in [libc::AF_INET, libc::AF_INET6] {

@@ -18,7 +18,7 @@ use mesh_route::BackendProtocol;
 use nix::sys::socket::{setsockopt, sockopt};
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::ServerName;
-use socket2::SockRef;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{Notify, watch};
@@ -53,6 +53,9 @@ const CONNECTION_WINDOW: u32 = 512 * STREAM_WINDOW;
 const RESET_STREAMS_MAX: usize = 4096;
 /// Time for which the connections to a removed task stay open, in case its node was only briefly unreachable.
 const REMOVAL_GRACE: Duration = Duration::from_secs(5);
+/// Time of silence after which a connection is probed. Network policy resets only the sender of a packet, so a proxy that
+/// waits for a response would not learn that the task no longer admits it.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 /// Time that an unused connection gets to send its last frames.
 const CLOSE_GRACE: Duration = Duration::from_millis(10);
 
@@ -318,10 +321,10 @@ impl Task {
         let socket = if self.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         socket.set_nodelay(true)?;
         SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_MAX)?;
+        SockRef::from(&socket).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_IDLE))?;
         // The kernel doubles this size. Its own tuning would buffer megabytes for a client that has stopped reading.
         socket.set_recv_buffer_size(STREAM_WINDOW / 2)?;
         if let Some(alias) = target.alias {
-            socket.set_keepalive(true)?;
             setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
             socket.bind((alias.address, 0).into())?;
         }

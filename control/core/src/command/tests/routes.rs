@@ -319,7 +319,7 @@ fn removed_route_causes_warning_if_its_requests_end_early() {
         let before = fixture.store.clone();
         fixture.relabel(id, labels).unwrap();
         let all = crate::routes::warnings(&before, &fixture.store, fixture.store.service(id).unwrap());
-        let warning = all.iter().find(|it| it.contains("requests end"));
+        let warning = all.iter().find(|it| it.contains(" requests "));
         assert_eq!(warning.map(|it| it.contains(expected.unwrap_or("?"))), expected.map(|_| true), "{all:?}");
     }
 }
