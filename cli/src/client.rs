@@ -285,8 +285,11 @@ impl Client {
         id: &str,
         version: u64,
         spec: &ServiceSpec,
+        no_resolve: bool,
     ) -> Result<Vec<String>, CliError> {
-        let path = format!("/services/{}/update?version={version}&rollback=previous", percent_encode(id));
+        let image = ImageOptions { no_resolve, ..ImageOptions::default() }.query('&');
+        let path =
+            format!("/services/{}/update?version={version}&rollback=previous{image}", percent_encode(id));
         Ok(self.http.post::<CreateResponse>(&path, spec).await?.warnings.unwrap_or_default())
     }
 

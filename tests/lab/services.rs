@@ -90,7 +90,12 @@ fn service_update_command_exits_with_error_if_new_tasks_fail() {
     );
 
     let flags = ["--update-failure-action", "rollback", "--image", "mesh/whoami:1"];
-    lab.ctl(&[&["service", "update"], &flags[..], &["web"]].concat()).ok();
+    let repair = || lab.ctl(&[&["service", "update"], &flags[..], &["web"]].concat()).ok();
+    repair();
+    let refused = lab.ctl(&["service", "rollback", "web"]);
+    assert!(refused.stderr.contains("service update --rollback --no-resolve-image`"), "{refused:?}");
+    lab.must("service update -d --rollback --no-resolve-image web");
+    repair();
     assert_eq!(images(&lab, "web"), [("mesh/whoami:1".to_owned(), 3)].into());
     let rolled = lab.ctl(&forced);
     fails_with(&rolled, "service rolled back due to failure or early termination of task ");

@@ -23,19 +23,22 @@ pub struct RollbackArgs {
 pub async fn run(args: &RollbackArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let name = &args.service;
     let service = client.service(name).await.map_err(|error| error.or_no_such("service", name))?;
-    roll_back(&service, name, args.wait, client, output).await
+    roll_back(&service, name, args.wait, false, client, output).await
 }
 
 /// Rolls back a service that the caller has already fetched, and prints the service's `name`. `flags` determines
-/// whether to wait for the rollback to finish.
+/// whether to wait for the rollback to finish. `no_resolve` skips the check that the previous image exists.
 pub async fn roll_back(
     service: &Service,
     name: &str,
     flags: WaitFlags,
+    no_resolve: bool,
     client: &Client,
     output: &mut Output,
 ) -> Result<(), CliError> {
-    for warning in client.roll_back_service(&service.id, service.version.index, &service.spec).await? {
+    for warning in
+        client.roll_back_service(&service.id, service.version.index, &service.spec, no_resolve).await?
+    {
         output.note(&warning);
     }
     output.line(name)?;

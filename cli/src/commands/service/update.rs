@@ -68,9 +68,10 @@ pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Res
     let mut spec = service.spec.clone();
     apply(args, &mut spec, &network_ids(args, client).await?)?;
     args.secrets_configs.apply(&mut spec, client).await?;
+    let image = ImageOptions { refresh: args.image.is_some(), ..args.spec.image_options(&spec) };
     if args.rollback {
         return if spec == service.spec {
-            rollback::roll_back(&service, name, args.wait, client, output).await
+            rollback::roll_back(&service, name, args.wait, image.no_resolve, client, output).await
         } else {
             Err(CliError::Usage("other flags may not be combined with --rollback".to_owned()))
         };
@@ -78,7 +79,6 @@ pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Res
     if args.confirm_opening {
         spec.labels.insert(CONFIRM_OPENING.to_owned(), service.version.index.to_string());
     }
-    let image = ImageOptions { refresh: args.image.is_some(), ..args.spec.image_options(&spec) };
     let updated = client.update_service(&service.id, service.version.index, &spec, &image).await?;
     for warning in &updated {
         output.note(warning);

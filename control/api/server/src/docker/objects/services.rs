@@ -236,7 +236,9 @@ pub async fn update(
         && !keeps_image
         && let Ok(transaction) = build(&store)
     {
-        check_new_image(&api, &store, &transaction).await?;
+        let rollback = if is_rollback { " --rollback" } else { "" };
+        let bypass = format!("meshctl service update{rollback} --no-resolve-image");
+        check_new_image(&api, &store, &transaction, &bypass).await?;
     }
     commit(replicated.as_ref(), |store, _| Ok(((), build(store)?))).await?;
     let after = replicated.store();
@@ -250,14 +252,19 @@ pub async fn update(
     Ok(JsonResponse(CreateResponse { warnings, ..CreateResponse::default() }))
 }
 
-/// Fails if `transaction` would replace a running task by one whose image does not exist.
-async fn check_new_image(api: &ClusterApi, store: &Store, transaction: &Transaction) -> Result<(), ApiError> {
+/// Fails if `transaction` would replace a running task by one whose image does not exist. `bypass` is the command
+/// that skips this check.
+async fn check_new_image(
+    api: &ClusterApi,
+    store: &Store,
+    transaction: &Transaction,
+    bypass: &str,
+) -> Result<(), ApiError> {
     for write in &transaction.writes {
         if let Write::Put { object: Object::Service(new), .. } = write
             && let Some(old) = store.service(new.id)
             && new.spec.task.container.image != old.spec.task.container.image
         {
-            let bypass = "meshctl service update --no-resolve-image";
             image_pin::check_replacement(api, store, new, bypass, &OnceCell::new()).await?;
         }
     }
