@@ -356,14 +356,15 @@ impl VirtualCluster {
     }
 
     /// Acknowledges the status reports of node `id` up to sequence number `number`. Asserts that the task states in
-    /// those reports are committed.
+    /// those reports are committed, unless the node awaits adoption and will send them all again in a new session.
     fn acknowledge_reports(&mut self, id: NodeId, number: u64) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
+        let will_resend = self.store.node(id).is_some_and(|it| it.status.awaits_adoption);
         for (task, state) in node.agent.acknowledge_up_to(number) {
             let known =
                 self.store.task(task).filter(|task| task.node == Some(id)).map(|task| task.status.state);
             assert!(
-                known.is_none_or(|known| known >= state),
+                known.is_none_or(|known| known >= state || (will_resend && known < TaskState::Assigned)),
                 "task {task} is {known:?} in the store, but {state} was acknowledged"
             );
         }
