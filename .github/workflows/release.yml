@@ -38,7 +38,7 @@ jobs:
         if: github.ref_type == 'tag'
         run: |
           grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-          test -s "tests/formats/${GITHUB_REF_NAME#v}/fields.txt"
+          test -s "tests/formats/${GITHUB_REF_NAME#v}/commit"
 
       # The archive has source packages only for current versions, so glibc is upgraded before it is linked.
       - name: Install Rust and update glibc

@@ -74,7 +74,7 @@ crate::labels!(ServiceValues for Service including routes: crate::Routes {
     }
 
     /// Limits how long a stopping task's connections get to finish before the task receives its stop signal. The tasks of a
-    /// removed service receive it at once.
+    /// removed service receive it at once, and a gateway waits at most 30 seconds for them.
     DRAIN = "mesh.drain" => drain: Option<Duration> {
         since: 4,
         parse: |value| duration(value.text).map(Some) => "A duration, such as `30s`",
