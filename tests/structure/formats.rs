@@ -1,5 +1,6 @@
 //! Checks that every field of a released format keeps its number and type, and that new fields are compatible. The
-//! formats are CBOR, the JSON of state files and nodes, the node-to-node protocol and the layouts of the eBPF maps.
+//! formats are CBOR, the JSON of state files and nodes, the node-to-node protocol, the layouts of the eBPF maps and the
+//! keys of the labels.
 //!
 //! `tests/formats/VERSION/fields.txt` lists the fields of each release. `make fixtures` writes the file for the current
 //! version. The tests in `control/core/src/store/tests/fixtures.rs` decode sample values from the same directories.
@@ -9,6 +10,7 @@ use std::fs;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
+use mesh_core::label::SCOPES;
 use mesh_core::version::VersionRange;
 use syn::spanned::Spanned;
 use syn::{Attribute, Fields, Item};
@@ -181,6 +183,17 @@ fn add_counts(members: &mut Members, text: &str) {
     }
 }
 
+/// Adds the label `key`, which every node understands from the cluster version `since`.
+fn add_label(members: &mut Members, scope: &str, key: &str, since: u32) {
+    add(
+        members,
+        "control/core labels",
+        &format!("tag({})", TAG_BASE + since),
+        &format!("{key} on {scope}"),
+        true,
+    );
+}
+
 /// Returns the fields, enum variants and RPC methods of all CBOR, JSON, protobuf and eBPF map types in `sources`.
 fn members(sources: &Sources) -> Members {
     let mut members = Members::new();
@@ -234,7 +247,12 @@ fn incompatibilities(released: &str, current: &Members, new_versions: &RangeIncl
 
 #[test]
 fn encoded_types_are_compatible_with_release_fixtures() {
-    let current = members(&Sources::of_repository());
+    let mut current = members(&Sources::of_repository());
+    for (scope, labels) in SCOPES {
+        for label in labels {
+            add_label(&mut current, scope.name(), label.key, label.since.into());
+        }
+    }
     // A format that is no longer found would be missing from the next release's list, and so never be checked.
     let json = JSON_SOURCES.map(|path| format!("json {path}"));
     for owner in
@@ -274,6 +292,19 @@ fn assert_errors(path: &str, template: &str, old: &str, changes: &[(&str, &str)]
         let errors = incompatibilities(&released, &of(&fields.replace("OLD", old)), &(2..=2));
         assert_eq!(errors.first().map_or("", |it| it.split_once(':').unwrap().0), *expected, "{fields}");
     }
+}
+
+#[test]
+fn new_label_needs_new_cluster_version() {
+    let errors = |key, since| {
+        let mut current = Members::new();
+        add_label(&mut current, "service", "mesh.lb", 1);
+        let released = current.keys().next().unwrap().clone();
+        add_label(&mut current, "service", key, since);
+        incompatibilities(&released, &current, &(2..=2)).join("")
+    };
+    assert_eq!(errors("mesh.new", 2), "");
+    assert!(errors("mesh.new", 1).starts_with("needs a new version tag"));
 }
 
 #[test]
