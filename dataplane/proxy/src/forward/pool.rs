@@ -248,7 +248,7 @@ impl Task {
         };
         self.in_flight.fetch_add(1, Relaxed);
         let mut lease = Lease { task: Arc::clone(self), is_fresh: false, sender: None, reuse: None };
-        let uploader = key.owner.is_none().then_some(target.caller.id);
+        let uploader = (!is_http2).then_some(target.caller.id);
         let mut resent = 0;
         loop {
             key.uploader = uploader;

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use hyper::HeaderMap;
-use hyper::header::{FORWARDED, HOST, HeaderName, HeaderValue, VIA};
+use hyper::header::{HOST, HeaderName, HeaderValue, VIA};
 
 use super::protocol::Settings;
 use crate::forward::headers::{host, list, remove_if};
@@ -35,6 +35,12 @@ const OVERRIDES: [&str; 7] = [
     "proxy",
 ];
 
+/// Returns whether servers expect the header `name` only from a proxy.
+fn is_forwarding(name: &str) -> bool {
+    name.get(..12).is_some_and(|start| is_alias(start, "x-forwarded-"))
+        || PROXY_HEADERS.iter().any(|it| is_alias(name, it))
+}
+
 /// The sender of a request.
 #[derive(Clone, Copy)]
 pub struct Origin {
@@ -59,7 +65,7 @@ impl Settings {
 impl Origin {
     pub fn of(headers: &HeaderMap, peer: IpAddr, is_tls: bool, settings: &Settings) -> Self {
         if settings.proxy_protocol || !settings.trusts(peer) {
-            let shares_connection = [FOR, FORWARDED, VIA].iter().any(|it| headers.contains_key(it));
+            let shares_connection = headers.keys().any(|name| name == VIA || is_forwarding(name.as_str()));
             return Self { client: peer, is_secure: is_tls, is_proxied: false, shares_connection };
         }
         let (mut client, mut hops) = (peer, list(headers, FOR).map(String::from_utf8_lossy));
@@ -86,11 +92,9 @@ impl Origin {
     /// whether the client has sent a header that only a proxy may send.
     pub fn describe(self, headers: &mut HeaderMap) -> bool {
         let has_forged = remove_if(headers, |name| {
-            let is_forwarding = name.get(..12).is_some_and(|start| is_alias(start, "x-forwarded-"))
-                || PROXY_HEADERS.iter().any(|it| is_alias(name, it));
             let is_trusted =
                 || self.is_proxied && name.bytes().all(|it| it == b'-' || it.is_ascii_alphanumeric());
-            (is_forwarding && !is_trusted()) || OVERRIDES.iter().any(|it| is_alias(name, it))
+            (is_forwarding(name) && !is_trusted()) || OVERRIDES.iter().any(|it| is_alias(name, it))
         });
         if let Ok(client) = HeaderValue::try_from(self.client.to_string()) {
             headers.insert(FOR, client.clone());

@@ -185,9 +185,13 @@ async fn unread_body_never_precedes_request_of_another_client() {
     const RESPONSE: &str = "HTTP/1.1 204 OK\r\n\r\n";
     let (mut world, listener, _task) = with_reserve(Options::default()).await;
     let forwarded = "X-Forwarded-For: 192.0.2.7\r\n";
-    for (is_trusted, header) in
-        [(false, ""), (false, forwarded), (false, "Via: 1.1 cdn\r\n"), (true, forwarded)]
-    {
+    for (is_trusted, header) in [
+        (false, ""),
+        (false, forwarded),
+        (false, "Via: 1.1 cdn\r\n"),
+        (false, "X-Real-IP: 192.0.2.7\r\n"),
+        (true, forwarded),
+    ] {
         world.table.settings.trusted_proxies =
             Vec::from_iter(is_trusted.then(|| "127.0.0.1/32".parse().unwrap()));
         world.apply();

@@ -142,6 +142,21 @@ async fn http1_messages_pass_unchanged_from_outbound_alias() {
     assert_eq!(read_until(&mut client, "!").await, response);
 }
 
+/// The calling task can be a reverse proxy that opens a connection for each of its own clients.
+#[tokio::test]
+async fn unread_body_never_precedes_request_of_another_connection() {
+    let (node, listener) = Node::start(1, |_| {}).await;
+    let mut first =
+        open(node.address, &(keep_alive("POST /", "Content-Length: 10\r\n") + "GET /evil?")).await;
+    let (mut poisoned, _) = answer(&listener, "").await;
+    read_until(&mut poisoned, "GET /evil?").await;
+    write(&mut poisoned, "HTTP/1.1 204 OK\r\n\r\n").await;
+    read_until(&mut first, "\r\n\r\n").await;
+    let second = open(node.address, &request("GET /", "")).await;
+    answer(&listener, "HTTP/1.0 204 OK\r\n\r\n").await;
+    assert_eq!(statuses(&rest(second).await), [204]);
+}
+
 #[tokio::test]
 async fn half_closed_caller_gets_response_with_many_headers() {
     let (node, listener) = Node::start(1, |_| {}).await;
