@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::Store;
 use crate::label::IGNORE_IF_STALE;
 use crate::name::is_sandbox;
-use crate::object::{Node, NodeState, Silence, Task};
+use crate::object::{Node, NodeState, Service, Silence, Task};
 
 impl Store {
     pub(super) fn index_stale_node(&mut self, old: Option<&Node>, new: Option<&Node>) {
@@ -54,6 +54,25 @@ impl Store {
             && task.node.and_then(|node| self.member(node)).is_some_and(|node| {
                 node.status.state != NodeState::Down || node.status.silence == Silence::DaemonOnly
             })
+    }
+
+    /// Returns a warning if a change from `old` to `new` concerns ports or `mesh.*` options, and some nodes do not receive
+    /// it. Such a node can still admit the clients that the change shuts out.
+    pub fn undelivered_change_warning(&self, old: &Service, new: &Service) -> Option<String> {
+        if old.spec.labels.parsed() == new.spec.labels.parsed() && old.endpoint.ports == new.endpoint.ports {
+            return None;
+        }
+        let absent = self.nodes().filter(|it| it.status.state == NodeState::Down || it.status.is_stale());
+        let mut names: Vec<_> = absent.map(|it| it.description.hostname.as_str()).collect();
+        names.sort_unstable();
+        (!names.is_empty()).then(|| {
+            format!(
+                "warning: meshd is not connected on {}. A node that still runs keeps the old ports, routes and access \
+                 rules of service {} until its meshd reconnects",
+                names.join(", "),
+                new.spec.name
+            )
+        })
     }
 
     /// Explains why `task` cannot be replaced now, and what the user can do. Returns `None` if no stale node prevents it.

@@ -4,7 +4,9 @@ use super::*;
 use crate::content::{ContentSpec, Data};
 use crate::id::SecretKind;
 use crate::label::Labels;
+use crate::object::Service;
 use crate::port::Port;
+use crate::store::Write;
 use crate::testing::VirtualCluster;
 
 /// Parses `KEY=VALUE` entries between spaces. A key lacks `mesh.`, and a leading dot stands for `route.`.
@@ -321,6 +323,26 @@ fn removed_route_causes_warning_if_its_requests_end_early() {
         let all = crate::routes::warnings(&before, &fixture.store, fixture.store.service(id).unwrap());
         let warning = all.iter().find(|it| it.contains(" requests "));
         assert_eq!(warning.map(|it| it.contains(expected.unwrap_or("?"))), expected.map(|_| true), "{all:?}");
+    }
+}
+
+#[test]
+fn new_rule_causes_warning_while_a_node_is_down() {
+    for (state, labels, warns) in [
+        (NodeState::Down, "https=a:1 .clients=192.0.2.0/24", true),
+        (NodeState::Down, "https=a:1 allow=none", true),
+        (NodeState::Down, "https=a:1", false),
+        (NodeState::Ready, "https=a:1 allow=none", false),
+    ] {
+        let mut fixture = Fixture::new();
+        let id = fixture.service(routed("web", "https=a:1")).unwrap();
+        let mut node = Node::clone(fixture.store.nodes().next().unwrap());
+        node.status.state = state;
+        fixture.apply(&Transaction { at: AT, writes: vec![Write::update(node.into())] });
+        let old = Service::clone(fixture.store.service(id).unwrap());
+        fixture.relabel(id, labels).unwrap();
+        let warning = fixture.store.undelivered_change_warning(&old, fixture.store.service(id).unwrap());
+        assert_eq!(warning.is_some(), warns, "{state:?} {labels}");
     }
 }
 

@@ -98,6 +98,7 @@ pub fn change_warnings(before: &Store, store: &Store, id: ServiceId) -> Vec<Stri
     all.extend(volume_warnings(store, old, new));
     all.extend(routes::warnings(before, store, new));
     all.extend(old.and_then(|old| before.anonymous_volume_warning(old, &new.spec)));
+    all.extend(old.and_then(|old| store.undelivered_change_warning(old, new)));
     all
 }
 
