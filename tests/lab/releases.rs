@@ -93,6 +93,7 @@ fn volume_of_image_keeps_its_data_and_prevents_automatic_rollback() {
     assert_refused(mistyped);
     lab.shell(&dir, &format!("{mistyped} --resolve-image never --detach; meshctl stack rollback s")).ok();
     assert_refused("meshctl stack rollback --to 5 s");
+    lab.must("stack rollback --to 5 --no-resolve-image --detach s");
 }
 
 #[test]

@@ -34,6 +34,9 @@ pub struct RollbackArgs {
     /// Confirm that a restricted port or route returns to a service without that restriction
     #[arg(long)]
     confirm_opening: bool,
+    /// Roll back even if no node has an image and the managers cannot find it in its registry
+    #[arg(long)]
+    no_resolve_image: bool,
     /// Exit as soon as the revision is stored, instead of waiting for its result
     #[arg(short, long)]
     detach: bool,
@@ -45,8 +48,8 @@ pub struct RollbackArgs {
 /// Restores a revision in one transaction, and waits for it unless `--detach` is set.
 pub async fn run(args: &RollbackArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let name = args.stack.find()?;
-    let path =
-        format!("{}/rollback?to={}", stack_path(&name), args.to.map(|it| it.to_string()).unwrap_or_default());
+    let to = args.to.map(|it| it.to_string()).unwrap_or_default();
+    let path = format!("{}/rollback?to={to}&noResolveImage={}", stack_path(&name), args.no_resolve_image);
     let options = StackOptions { prune: args.prune, confirm_opening: args.confirm_opening };
     let mut pruned = Vec::new();
     if args.prune {

@@ -84,7 +84,8 @@ pub async fn deploy(
         }
     }
     let build = |store: &Store| resolved.build(store).map_err(|it| it.error);
-    check_images(&api, &store, &build(&store)?.1, &resolved.unchecked_images).await?;
+    let bypass = "meshctl stack deploy --resolve-image never";
+    check_images(&api, &store, &build(&store)?.1, &resolved.unchecked_images, bypass).await?;
     let plan =
         commit(replicated.as_ref(), |store, _| build(store).map(|(shown, plan)| (shown, plan.transaction)))
             .await?;
@@ -101,6 +102,7 @@ pub async fn deploy(
 ///
 /// - `to`: the revision's number. The default is the `Parent` of the current revision.
 /// - `dryRun`: only returns the `StackPlan`, and changes nothing.
+/// - `noResolveImage`: does not check that the revision's images exist.
 pub async fn rollback(
     State(api): State<ClusterApi>,
     Path(stack): Path,
@@ -119,7 +121,9 @@ pub async fn rollback(
     let replicated = api.cluster.manager()?;
     let store = replicated.read().await?;
     let planned = build(&store)?;
-    check_images(&api, &store, &planned, &[]).await?;
+    if !params.flag("noResolveImage") {
+        check_images(&api, &store, &planned, &[], "meshctl stack rollback --no-resolve-image").await?;
+    }
     if params.flag("dryRun") {
         return Ok(JsonResponse(show_plan(&store, &planned)));
     }
@@ -131,12 +135,14 @@ pub async fn rollback(
 }
 
 /// Fails if `plan` would replace a running task by one whose image neither a node nor its registry has. Even a start-first
-/// update can stop the old task first, to make room. Skips the services named in `unchecked`.
+/// update can stop the old task first, to make room. Skips the services named in `unchecked`. `bypass` is the command that
+/// skips this check.
 async fn check_images(
     api: &ClusterApi,
     before: &Store,
     plan: &Plan,
     unchecked: &[String],
+    bypass: &str,
 ) -> Result<(), ApiError> {
     let inventory = OnceCell::new();
     for (name, effect) in &plan.services {
@@ -145,7 +151,6 @@ async fn check_images(
             && unchecked.iter().all(|it| it != name)
             && let Some(new) = plan.store.service_by_name(name)
         {
-            let bypass = "meshctl stack deploy --resolve-image never";
             image_pin::check_replacement(api, before, new, bypass, &inventory).await?;
         }
     }
