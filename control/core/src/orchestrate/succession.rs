@@ -10,7 +10,7 @@ use super::update_status::order;
 use crate::draft::Draft;
 use crate::id::TaskId;
 use crate::label::DEFAULT_HOLD;
-use crate::object::{Health, Service, Succession, Task, TaskState};
+use crate::object::{Service, Succession, Task, TaskState};
 use crate::port::Protocol;
 use crate::spec::{ServiceSpec, UpdateOrder};
 use crate::store::Store;
@@ -90,9 +90,10 @@ pub(super) fn start_grace(task: &Task) -> Duration {
     task.spec.container.label_values().start_grace.unwrap_or(DEFAULT_GRACE)
 }
 
-/// Returns a required port on which the running `task`, which has no health check, does not listen.
+/// Returns a required port on which the running `task` does not listen. A health check proves nothing about the port,
+/// because it usually connects to 127.0.0.1.
 pub(super) fn missing_port(service: &Service, task: &Task) -> Option<u16> {
-    let container = task.status.container.as_ref().filter(|it| serves(task) && it.health == Health::None)?;
+    let container = task.status.container.as_ref().filter(|_| serves(task))?;
     let mut missing = task.succession.as_ref()?.required.difference(&container.listening).copied();
     missing.find(|port| declared(&service.spec).contains(port))
 }

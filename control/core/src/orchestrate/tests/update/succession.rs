@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::dispatch::{NodeDirectory, full};
-use crate::object::{ContainerStatus, Expectation};
+use crate::object::{ContainerStatus, Expectation, Health};
 use crate::port::{Port, Protocol, PublishMode, PublishedPort};
 use crate::spec::ServiceSpec;
 use crate::store::{Transaction, Write};
@@ -32,9 +32,13 @@ fn expects(cluster: &VirtualCluster) -> bool {
 }
 
 fn report_ports(cluster: &mut VirtualCluster, task: TaskId, ports: &[u16]) {
+    report(cluster, task, ports, Health::None);
+}
+
+fn report(cluster: &mut VirtualCluster, task: TaskId, ports: &[u16], health: Health) {
     let mut task = Task::clone(cluster.store.task(task).unwrap());
     task.status.container =
-        Some(ContainerStatus { listening: ports.iter().copied().collect(), ..Default::default() });
+        Some(ContainerStatus { health, listening: ports.iter().copied().collect(), ..Default::default() });
     cluster.commit(&Transaction { at: cluster.now, writes: vec![Write::update(task.into())] }).unwrap();
 }
 
@@ -124,11 +128,13 @@ fn rollout_fails_if_replacement_never_listens_on_the_new_target_port() {
     cluster.run_for(secs(60));
     let new = cluster.live(service)[0].id;
     let mut state_after = |ports: &[u16], seconds, is_expected: fn(&State<'_>) -> bool| {
-        report_ports(&mut cluster, new, ports);
-        let store = &cluster.store;
-        let rollout =
-            Observer::new(0).rollout(store, store.service(service).unwrap(), cluster.now + secs(seconds));
-        assert!(is_expected(&rollout.state), "{:?}", rollout.state);
+        for health in [Health::None, Health::Healthy] {
+            report(&mut cluster, new, ports, health);
+            let store = &cluster.store;
+            let rollout =
+                Observer::new(0).rollout(store, store.service(service).unwrap(), cluster.now + secs(seconds));
+            assert!(is_expected(&rollout.state), "{health:?}: {:?}", rollout.state);
+        }
     };
     state_after(&[80], 0, |it| *it == State::InProgress);
     state_after(&[80], 600, |it| matches!(it, State::Failed(Failure::NotListening(_, 82))));
