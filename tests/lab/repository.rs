@@ -205,7 +205,7 @@ fn surviving_worker_keeps_its_newer_volume() {
 
     destroy(&lab, [2]);
     lab.wait("the offer", || {
-        desk.on(3, "meshctl status").stdout.contains("backup restore data").then_some(())
+        desk.on(3, "meshctl status").stdout.contains("backup restore --force data").then_some(())
     });
     desk.refuses(3, "meshctl backup restore data", "n2, which may be newer");
     desk.on(3, "meshctl backup restore --force data").ok();

@@ -96,13 +96,17 @@ fn unsaved_volumes(store: &Store) -> Option<Problem> {
         let (names, node) = (capture.items.iter().filter_map(Item::volume), capture.node.ok());
         unsaved.extend(names.filter(|name| store.saved_at(name, node).is_none()).map(str::to_owned));
     }
-    let names = enumerate(&unsaved)?;
-    Some(Problem::new(
-        Kind::NoBackup,
-        Advice,
-        format!("these volumes have no backup: {names}"),
-        first_step(store),
-    ))
+    let (names, first_step) = (enumerate(&unsaved)?, first_step(store));
+    let next = match unsaved
+        .iter()
+        .find(|name| store.backups().is_some_and(|it| it.saved.contains_key(*name)))
+    {
+        Some(name) => format!(
+            "meshctl backup restore --force {name} (if you miss the data of an earlier volume with this name), then {first_step}"
+        ),
+        None => first_step.to_owned(),
+    };
+    Some(Problem::new(Kind::NoBackup, Advice, format!("these volumes have no backup: {names}"), next))
 }
 
 /// Returns the command that gives a volume its first backup.

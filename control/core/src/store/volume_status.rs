@@ -152,7 +152,8 @@ impl Store {
         let is_pending =
             self.backups().is_some_and(|it| it.pending.iter().any(|it| it.item.volume() == Some(name)));
         let restore = if self.can_restore(name) {
-            format!("run `meshctl backup restore {name}` to continue with its last backup, or ")
+            let force = if obstacle == VolumeObstacle::Missing { "" } else { "--force " };
+            format!("run `meshctl backup restore {force}{name}` to continue with its last backup, or ")
         } else {
             String::new()
         };

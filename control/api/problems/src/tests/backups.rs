@@ -1,7 +1,8 @@
 //! Tests the problems of backups.
 
 use mesh_core::backups::{self, Step};
-use mesh_core::object::{BackupSettings, Backups, Item, PendingItem, Repository, Trigger};
+use mesh_core::object::{BackupSettings, Backups, Item, PendingItem, Repository, Trigger, Volume};
+use mesh_core::store::{Transaction, Write};
 
 use super::*;
 
@@ -34,6 +35,20 @@ fn missing_backup_is_advice_and_failed_backup_is_a_warning() {
     report(&mut later, 2).lacks_restic = true;
     assert_eq!(outline(&list(&later)), ["warning node n1 backup", "warning cluster backup"]);
     assert!(list(&later)[1].cause.ends_with("is overdue"));
+
+    let mut emptied = facts(&cluster);
+    let volume = Volume {
+        emptied_at: cluster.now + seconds(5),
+        ..Volume::clone(cluster.store.volume("data").unwrap())
+    };
+    emptied
+        .store
+        .apply(
+            cluster.store.index() + 1,
+            &Transaction { at: cluster.now, writes: vec![Write::update(volume.into())] },
+        )
+        .unwrap();
+    assert!(list(&emptied)[0].next.starts_with("meshctl backup restore --force data"));
 
     cluster.silence(node(2));
     cluster.remove_node(node(2), true).unwrap();
