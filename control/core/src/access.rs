@@ -1,4 +1,4 @@
-//! Compares who can reach services before and after a change. Updates, deployments and rollbacks all use [`openings`].
+//! Compares who can reach services before and after a change. Updates, deployments and rollbacks all use `openings`.
 
 mod rollback;
 
