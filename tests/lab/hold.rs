@@ -188,17 +188,21 @@ fn start_first_update_fails_if_task_never_listens() {
     let options = "--update-order start-first --container-label mesh.start-grace=8s";
     let (lab, caller, web) = caller_and_web("hdeaf", options);
     let old = task_ids(&lab, "web");
-    let failed = thread::scope(|scope| {
-        let update = scope.spawn(|| lab.ctl(&["service", "update", "--env-add", "WHOAMI_PORT=81", "web"]));
-        while !update.is_finished() {
-            assert!(old.contains(&inside(&lab, &caller, || whoami(web)).unwrap()["task"]));
-            thread::sleep(Duration::from_millis(50));
-        }
-        update.join().unwrap()
-    });
-    assert!(failed.stderr.contains("not listening on port 80 yet"), "{failed:?}");
-    assert!(failed.code == 1 && failed.stderr.contains("did not listen on port 80"), "{failed:?}");
-    assert_eq!(task_ids(&lab, "web"), old);
+    // The image's health check follows the variable, so it passes.
+    for check in ["--no-healthcheck", "--health-cmd="] {
+        let failed = thread::scope(|scope| {
+            let update =
+                scope.spawn(|| lab.ctl(&["service", "update", check, "--env-add", "WHOAMI_PORT=81", "web"]));
+            while !update.is_finished() {
+                assert!(old.contains(&inside(&lab, &caller, || whoami(web)).unwrap()["task"]));
+                thread::sleep(Duration::from_millis(50));
+            }
+            update.join().unwrap()
+        });
+        assert!(failed.stderr.contains("not listening on port 80 yet"), "{failed:?}");
+        assert!(failed.code == 1 && failed.stderr.contains("did not listen on port 80"), "{failed:?}");
+        assert_eq!(task_ids(&lab, "web"), old);
+    }
 }
 
 #[test]

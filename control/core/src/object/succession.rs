@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use minicbor::{Decode, Encode};
 
-use super::{Task, TaskState};
+use super::{Health, Task, TaskState};
 use crate::spec::RestartCondition;
 
 /// Maximum number of listening ports in a task's status. The lowest ports are kept.
@@ -37,7 +37,7 @@ pub struct Succession {
     pub failed_starts: u8,
 }
 
-/// The progress of a replacement without a health check towards listening on the ports of its [`Succession`].
+/// The progress of a replacement towards listening on the ports of its [`Succession`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub enum Startup {
     /// No port is awaited.
@@ -72,6 +72,15 @@ pub enum Expectation {
 }
 
 impl Succession {
+    /// Returns the part that a task with this `health` has to meet. A health check replaces the wait for the ports, except
+    /// for the required ports while the old task serves. Most checks connect to 127.0.0.1, and so prove nothing about them.
+    pub fn awaited(&self, health: Health) -> Option<Self> {
+        match health {
+            Health::None => Some(self.clone()),
+            _ => self.grace.map(|_| Self { ports: BTreeSet::new(), ..self.clone() }),
+        }
+    }
+
     /// Returns the progress of a task that listens on the ports `listening` and has run for `age`.
     pub fn startup(&self, listening: &BTreeSet<u16>, age: Duration) -> Startup {
         // A high port may be random, so any other high port can stand for it.

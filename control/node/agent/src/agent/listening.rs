@@ -46,7 +46,7 @@ impl Agent {
         if interest(entry).is_none() || entry.run.listening == listening {
             return;
         }
-        if entry.run.health == Health::None {
+        if entry.run.health.serves() {
             entry.run.health_error = match listening.startup {
                 Startup::Awaiting(port) | Startup::Overdue(port) => {
                     format!("not listening on port {port} yet")
@@ -67,13 +67,13 @@ fn interest(ManagedTask { task, run, port_watcher, .. }: &ManagedTask) -> Option
     if !may_serve || !runs || run.health == Health::Starting {
         return None;
     }
-    let succession = task.succession.as_deref().filter(|_| run.health == Health::None);
+    let succession = task.succession.as_deref().and_then(|it| it.awaited(run.health));
     let awaited = match run.listening.startup {
         Startup::Overdue(_) => return None,
         Startup::Done if run.state == TaskState::Running || port_watcher.is_some() => None,
         // A task that counts as running no longer fails for a port.
-        Startup::Opening => succession.map(|it| Succession { required: BTreeSet::new(), ..it.clone() }),
-        Startup::Done | Startup::Awaiting(_) => succession.cloned(),
+        Startup::Opening => succession.map(|it| Succession { required: BTreeSet::new(), ..it }),
+        Startup::Done | Startup::Awaiting(_) => succession,
     };
     Some(Interest { awaited, is_stopping: run.wanted >= Wanted::Stopped })
 }
