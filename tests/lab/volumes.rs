@@ -106,6 +106,8 @@ fn move_back_up_and_restore(lab: &Lab) {
     assert_eq!(fs::read_to_string(data_file(lab)).unwrap(), "two");
     lab.must(&format!("volume restore --force data {archive}"));
     assert_eq!(lab.running("web").len(), 1, "the restore should wait for the service");
+    let states = lab.must("service ps --format {{.CurrentState}} web");
+    assert!(!states.contains("Complete") && !states.contains("Failed"), "a restore is not a crash: {states}");
     assert_eq!(fs::read_to_string(data_file(lab)).unwrap(), "one");
 
     // Check that a recreated service returns to its volume on n3. Put other tasks on n3, so that the scheduler would

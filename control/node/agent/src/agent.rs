@@ -197,7 +197,7 @@ impl Agent {
             Event::Runtime(RuntimeEvent::Gone { task }) => self.gone(task),
             Event::Runtime(RuntimeEvent::Interrupted { task }) => {
                 if let Some(entry) = self.tasks.get_mut(&task) {
-                    entry.run.interrupted = entry.run.until_exit || entry.task.job_iteration.is_some();
+                    entry.run.interrupted = true;
                 }
             }
             Event::Runtime(RuntimeEvent::OutOfMemory { task }) => {

@@ -56,7 +56,7 @@ impl Agent {
         }
         let container = &saved.task.spec.container;
         run.until_exit = container.label_values().until_exit;
-        run.interrupted = is_interrupted && (run.until_exit || saved.task.job_iteration.is_some());
+        run.interrupted = is_interrupted;
         run.is_lost |= run.process.has_ended() && run.prepared.as_ref().is_some_and(|it| !it.netns.exists());
         run.restarts = saved.status.restarts();
         let has_contents = !container.secrets.is_empty() || !container.configs.is_empty();

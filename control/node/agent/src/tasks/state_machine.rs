@@ -187,7 +187,7 @@ pub struct TaskRun {
     pub restarts: u32,
     /// Whether the task has the label [`UNTIL_EXIT`](mesh_core::label::UNTIL_EXIT).
     pub until_exit: bool,
-    /// Whether the Docker Engine or the restore of a volume has stopped a job or a task with `until_exit`.
+    /// Whether the Docker Engine or the restore of a volume has stopped the task, so that its exit status means nothing.
     pub interrupted: bool,
 }
 
