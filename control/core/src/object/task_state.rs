@@ -88,6 +88,7 @@ pub enum TaskCause {
     /// The managers cannot place the task, or have given up on it.
     #[n(1)]
     Orchestration,
+    /// The task's process has ended although the managers wanted it to run. An interrupted task has no message.
     #[n(2)]
     Exited,
     /// The task has failed its health check, whose output the message quotes.

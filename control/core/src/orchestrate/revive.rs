@@ -6,7 +6,7 @@ use super::successor_version::successor;
 use super::task_facts::ended_by_itself;
 use crate::draft::Draft;
 use crate::id::{Entropy, NodeId};
-use crate::object::{Task, TaskState};
+use crate::object::{Task, TaskCause, TaskState};
 use crate::store::{Store, Transaction};
 use crate::time::Timestamp;
 
@@ -25,7 +25,9 @@ pub fn revive_tasks(
         let Some(service) = store.service(last.service).filter(|it| it.schedule.is_none()) else { continue };
         let slot = Slot::of(last);
         if slot.tasks(store).last().is_none_or(|newest| newest.id == last.id) {
-            let was_wanted = last.should_run() || ended_by_itself(last) || last.job_iteration.is_some();
+            // The task's end may be stored already, and has then set its desired state to `Shutdown`.
+            let ended_unasked = ended_by_itself(last) || last.status.cause == Some(TaskCause::Exited);
+            let was_wanted = last.should_run() || ended_unasked || last.job_iteration.is_some();
             if last.desired_state == TaskState::Remove || !was_wanted {
                 continue;
             }

@@ -405,3 +405,33 @@ fn task_is_rescheduled_if_node_lacks_resources_to_start_task() {
         assert_eq!((update.state, update.failed.len()), (crate::object::UpdateState::Completed, 0));
     }
 }
+
+#[test]
+fn restore_replaces_interrupted_task_whose_end_is_already_stored() {
+    // A task that the managers have shut down has no cause.
+    for (cause, replacements) in [(Some(crate::object::TaskCause::Exited), 1), (None, 0)] {
+        let mut cluster = VirtualCluster::new(1, 11);
+        let mut spec = service_spec("db", 1);
+        spec.task.restart.condition = RestartCondition::None;
+        let service = cluster.create_service(spec).unwrap();
+        converge(&mut cluster, service, 1);
+        let mut task = cluster.live(service)[0].clone();
+        let stopped = [task.name()];
+        (task.status.state, task.status.cause) = (TaskState::Shutdown, cause);
+        let writes = vec![crate::store::Write::update(task.into())];
+        cluster.commit(&crate::store::Transaction { at: cluster.now, writes }).unwrap();
+        cluster.run_for(secs(1));
+        assert!(cluster.live(service).is_empty());
+
+        let (replaced, transaction) = crate::command::revive_tasks(
+            &cluster.store,
+            node(1),
+            &stopped,
+            cluster.now,
+            &mut cluster.entropy,
+        );
+        cluster.commit(&transaction).unwrap();
+        cluster.run_for(secs(10));
+        assert_eq!((replaced.len(), cluster.running(service)), (replacements, replacements));
+    }
+}

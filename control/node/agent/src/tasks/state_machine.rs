@@ -466,10 +466,12 @@ fn ended(run: &TaskRun, code: i32) -> Step {
     }
     let err = match (code, run.defect()) {
         (_, None) if run.interrupted => {
-            return report_state(
-                TaskState::Shutdown,
-                "stopped by the Docker Engine or for the restore of a volume",
-            );
+            return Step::Report(Report {
+                state: TaskState::Shutdown,
+                message: "stopped by the Docker Engine or for the restore of a volume",
+                err: String::new(),
+                cause: Some(TaskCause::Exited),
+            });
         }
         (0, None) => return report_state(TaskState::Complete, "finished"),
         (0, Some(why)) => format!("task: {why}"),
