@@ -23,7 +23,7 @@ pub struct VersionRange {
 
 impl VersionRange {
     /// The versions that this binary supports. Raise `max` in the first release that adds a versioned field.
-    pub const SUPPORTED: Self = Self { min: FIRST_VERSION, max: 4 };
+    pub const SUPPORTED: Self = Self { min: FIRST_VERSION, max: 5 };
 
     pub fn contains(self, version: ClusterVersion) -> bool {
         (self.min..=self.max).contains(&version)
