@@ -5,17 +5,20 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/mesh/vm
 mirror=${MESH_DEBIAN_MIRROR:-http://deb.debian.org/debian}
 keyring=/usr/share/keyrings/debian-archive-keyring.gpg
 
-# Usage: cached NAME COMMAND...
-# Unless $cache/NAME exists, creates it by running COMMAND in an empty directory. A failed run leaves no entry.
+# Usage: cached NAME FUNCTION ARGUMENTS...
+# Creates $cache/NAME by running FUNCTION in an empty directory, unless the same function and arguments have already
+# created it. A failed run leaves no entry.
 cached() {
-    local entry=$cache/$1
-    [ ! -e "$entry" ] || return 0
-    "$may_download" || fail "$entry is missing; run '.ci/setup vm $suite'"
+    local entry=$cache/$1 recipe
+    recipe=$(declare -f "$2" && echo "${@:3}")
+    [ ! -e "$entry" ] || [ "$(cat "$entry.recipe" 2>/dev/null)" != "$recipe" ] || return 0
+    "$may_download" || fail "$entry is missing or outdated; run '.ci/setup vm $suite'"
     echo "vm: fetching $1" >&2
-    rm -rf --one-file-system "$entry.new"
+    rm -rf --one-file-system "$entry" "$entry.new"
     mkdir -p "$entry.new"
     (cd "$entry.new" && "${@:2}")
     mv -T "$entry.new" "$entry"
+    echo "$recipe" >"$entry.recipe"
 }
 
 # Usage: debian apt-get|apt-cache ARGUMENTS...
@@ -106,11 +109,12 @@ unpack_generic_kernel() {
     (cd initramfs && find . | ./busybox cpio -o -H newc >../initrd)
 }
 
-# Creates root.tar, a Debian 13 system with systemd and the given comma-separated packages.
+# Creates root.tar, a Debian 13 system with systemd, the NSS modules of the cloud images and the given comma-separated
+# packages.
 bootstrap() {
     TMPDIR=$scratch mmdebstrap --quiet --variant=apt --keyring="$keyring" --dpkgopt=force-unsafe-io \
         --include="systemd-sysv,systemd-resolved,udev,dbus,kmod,iproute2,procps,linux-sysctl-defaults,$1" \
-        trixie root.tar "$mirror"
+        --include=libnss-myhostname,libnss-resolve,libnss-systemd trixie root.tar "$mirror"
 }
 
 # Fetches QEMU, Debian 13's kernel and a minimal root file system.
@@ -118,6 +122,13 @@ fetch_basics() {
     cached tools unpack_with_dependencies qemu-system-x86 kmod
     cached kernel-stable unpack_stable_kernel
     cached minimal unpack_with_dependencies busybox-static ethtool iproute2 kmod runc
+    cached nss-modules unpack libcap2 libnss-myhostname libnss-resolve
+}
+
+# Fetches a Debian 13 system with systemd, Docker, ufw and an SSH server.
+fetch_debian() {
+    cached debian-13 bootstrap \
+        busybox-static,ca-certificates,curl,docker-cli,docker.io,openssh-client,openssh-server,runc,sudo,ufw,wireguard-tools
 }
 
 # Fetches a root file system with the tools of the packet and namespace tests. BusyBox's shell would run its own `ip`.

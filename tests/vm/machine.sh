@@ -25,12 +25,22 @@ create_disk() {
     mke2fs -q -F -t ext4 -E lazy_itable_init=0 -d "$2" "$scratch/$1/disk" 4G >/dev/null
 }
 
+# Usage: configure_name_resolution ROOT
+# Sets the `hosts` line of Debian 13's cloud images in ROOT.
+configure_name_resolution() {
+    local file=$1/etc/nsswitch.conf
+    mkdir -p "$1/etc"
+    [ ! -e "$file" ] || sed -i '/^hosts:/d' "$file"
+    echo 'hosts: files myhostname resolve [!UNAVAIL=return] dns' >>"$file"
+}
+
 # Usage: configure_debian N ROOT
 # Sets the hostname and address of machine N in the Debian system in ROOT, and enables the agent.
 configure_debian() {
     echo "node$1" >"$2/etc/hostname"
     printf '[Match]\nName=en*\n[Network]\nAddress=192.0.2.1%s/24\nGateway=192.0.2.200\n' "$1" \
         >"$2/etc/systemd/network/10-uplink.network"
+    configure_name_resolution "$2"
     cp "$here/guest/agent.service" "$2/etc/systemd/system"
     SYSTEMD_OFFLINE=1 SYSTEMD_LOG_LEVEL=err chroot "$2" systemctl -q enable agent systemd-networkd
     # These units take minutes under emulation.
@@ -91,6 +101,8 @@ boot_minimal() {
     local root=$scratch/root
     rm -rf "$root" "$scratch/$1"/{disk,console}
     cp -a "$cache/$2" "$root"
+    cp -a "$cache/nss-modules/usr" "$root"
+    configure_name_resolution "$root"
     install -D -s -t "$root/usr/local/bin" "${@:4}"
     [ ! -d "$scratch/www" ] || cp -a "$scratch/www" "$root"
     install "$here/guest/init" "$root/init"

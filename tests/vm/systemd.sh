@@ -4,7 +4,7 @@
 # Health check timers for emulation.
 slow_health='--health-interval 1m --health-timeout 1m'
 
-fetch() { cached debian-13 bootstrap busybox-static,curl,docker-cli,docker.io,runc,ufw,wireguard-tools; }
+fetch() { fetch_debian; }
 
 run() {
     install_machines "$1"
