@@ -46,6 +46,7 @@ const USAGE_ERROR: u8 = 64;
 const BROKEN_PIPE: u8 = 141;
 
 fn main() -> ExitCode {
+    mesh_libc::ignore_host_modules();
     let cli = match bool_flags::parse::<Cli>(std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) => return ExitCode::from(print_clap_error(&error)),

@@ -8,8 +8,16 @@ use std::process::{Command, Stdio};
 /// Rust target for little-endian BPF.
 const TARGET: &str = "bpfel-unknown-none";
 
-/// Hint appended to errors about missing tools.
-const SETUP_HINT: &str = "run `make setup` to install the eBPF build tools";
+/// Returns the error message for a missing tool. It gives the full path of the setup script, because `cargo install`
+/// keeps the sources in a directory that the user does not know.
+fn missing(tool: &str) -> String {
+    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new("."));
+    format!(
+        "the eBPF programs need {tool}. On Debian, run {}/.ci/setup. Elsewhere, run `rustup toolchain install nightly \
+         --component rust-src`, and put bpf-linker on PATH (https://github.com/aya-rs/bpf-linker#installation)",
+        sources.display()
+    )
+}
 
 /// Compiles the cargo project in `programs` into `target_dir` and returns the path of the object file.
 ///
@@ -25,7 +33,7 @@ pub fn compile(programs: &Path, target_dir: &Path) -> Result<PathBuf, String> {
         .env("CARGO_ENCODED_RUSTFLAGS", rustflags(&linker))
         .stdin(Stdio::null());
     let output =
-        cargo.output().map_err(|error| format!("cannot run cargo for eBPF: {error}; {SETUP_HINT}"))?;
+        cargo.output().map_err(|error| format!("cannot run cargo for eBPF: {error}"))?;
     if !output.status.success() {
         return Err(format!("cannot build the eBPF programs:\n{}", String::from_utf8_lossy(&output.stderr)));
     }
@@ -61,7 +69,7 @@ fn cargo(cache: &Path) -> Result<Command, String> {
             .env("LD_LIBRARY_PATH", prefix.join("lib"))
             .env("RUSTC_BOOTSTRAP", "1"),
         None if has_nightly() => command.args(["run", "nightly", "cargo", "-Zbuild-std=core"]),
-        None => return Err(format!("no Rust toolchain for BPF found; {SETUP_HINT}")),
+        None => return Err(missing("a Rust compiler for BPF")),
     };
     Ok(command)
 }
@@ -102,5 +110,5 @@ pub fn linker(variable: impl Fn(&str) -> Option<OsString>) -> Result<PathBuf, St
         .chain([tool_cache(variable).join("bin")])
         .map(|folder| folder.join("bpf-linker"))
         .find(|file| file.is_file())
-        .ok_or_else(|| format!("bpf-linker not found; {SETUP_HINT}"))
+        .ok_or_else(|| missing("bpf-linker"))
 }

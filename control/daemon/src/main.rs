@@ -30,6 +30,7 @@ const EX_CONFIG: u8 = 78;
 const DEFAULT_CONFIG: &str = "/etc/mesh/meshd.toml";
 
 fn main() -> ExitCode {
+    mesh_libc::ignore_host_modules();
     if std::env::args_os().skip(1).take(2).eq(["shim", "run"]) {
         start_helper();
     }
