@@ -58,6 +58,7 @@ mod helpers;
 mod history;
 mod hold;
 mod host_shutdown;
+mod image_settings;
 mod images;
 mod ingress;
 mod interfaces;

@@ -104,7 +104,7 @@ pub struct Document {
     #[serde(default, deserialize_with = "nullable")]
     pub created: String,
     /// Defaults for running a container.
-    #[serde(default, deserialize_with = "nullable")]
+    #[serde(default, deserialize_with = "in_any_case")]
     pub config: ImageConfig,
     pub rootfs: RootFs,
     /// Build history, with one entry per step.
@@ -139,11 +139,49 @@ pub fn nullable<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(from: 
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
+/// Deserializes an [`ImageConfig`] whose keys can be in any case, as Go does. Nix, for example, writes the keys as its
+/// user has spelled them.
+fn in_any_case<'de, D: Deserializer<'de>>(from: D) -> Result<ImageConfig, D::Error> {
+    const KEYS: [&str; 10] = [
+        "Entrypoint",
+        "Cmd",
+        "Env",
+        "User",
+        "WorkingDir",
+        "StopSignal",
+        "Volumes",
+        "ExposedPorts",
+        "Labels",
+        "Healthcheck",
+    ];
+    let mut fields: serde_json::Map<String, serde_json::Value> = nullable(from)?;
+    for key in KEYS {
+        let found = fields.iter().find(|(name, value)| name.eq_ignore_ascii_case(key) && !value.is_null());
+        if let Some((_, value)) = found {
+            fields.insert(key.to_owned(), value.clone());
+        }
+    }
+    serde_json::from_value(fields.into()).map_err(serde::de::Error::custom)
+}
+
 /// Returns this machine's CPU architecture under its OCI name, such as `amd64`.
 pub fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn configuration_keys_match_in_any_case() {
+        let text = r#"{"rootfs": {"type": "layers"}, "config": {"Cmd": null, "cmd": ["app"], "workingDir": "/srv"}}"#;
+        let config = serde_json::from_str::<Document>(text).unwrap().config;
+        assert_eq!(config.cmd, ["app"]);
+        assert_eq!(config.working_dir, "/srv");
     }
 }

@@ -265,6 +265,16 @@ pub fn signal_number(text: &str) -> Option<i32> {
         let offset = if rest.is_empty() { 0 } else { rest.strip_prefix('+')?.parse::<i32>().ok()? };
         return SIGRTMIN.checked_add(offset).filter(|number| (SIGRTMIN..=SIGNAL_MAX).contains(number));
     }
+    if let Some(rest) = name.strip_prefix("RTMAX") {
+        let offset = if rest.is_empty() { 0 } else { rest.strip_prefix('-')?.parse::<i32>().ok()? };
+        return SIGNAL_MAX.checked_sub(offset).filter(|number| (SIGRTMIN..=SIGNAL_MAX).contains(number));
+    }
+    let name = match name {
+        "CLD" => "CHLD",
+        "IOT" => "ABRT",
+        "POLL" => "IO",
+        name => name,
+    };
     format!("SIG{name}").parse::<Signal>().ok().map(|signal| signal as i32)
 }
 
@@ -303,7 +313,8 @@ mod tests {
     #[test]
     fn signal_names_and_numbers_are_parsed() {
         let known = [("SIGINT", 2), ("int", 2), ("9", 9), ("SIGQUIT", 3), ("37", 37), ("SIGRTMIN+3", 37)];
-        for (text, number) in known {
+        let rare = [("SIGRTMAX", 64), ("RTMAX-2", 62), ("SIGIOT", 6)];
+        for (text, number) in known.into_iter().chain(rare) {
             assert_eq!(signal_number(text), Some(number), "{text}");
         }
         for text in ["", "0", "65", "SIGNOPE", "-1", "RTMIN+31", "RTMIN-1", "RTMIN+-3"] {

@@ -164,7 +164,7 @@ fn read_config(image: ImageInspect) -> Result<ImageConfig, RuntimeError> {
         field: "image",
         reason: format!("cannot parse the image configuration: {error}"),
     })?;
-    config::read(described)
+    Ok(config::read(described))
 }
 
 #[cfg(test)]

@@ -85,7 +85,7 @@ impl ImageStore {
             },
             other => other.into(),
         })?;
-        Ok(Image { id: Some(image.id), layers: image.layers, config: config::read(image.config)? })
+        Ok(Image { id: Some(image.id), layers: image.layers, config: config::read(image.config) })
     }
 
     /// Removes incomplete image data and outdated layers of the built-in image. A layer is outdated if it was created

@@ -29,6 +29,9 @@ use crate::files::is_executable;
 /// the runtime, for example with SIGSTOP.
 const START_TIMEOUT_MS: u32 = 120_000;
 
+/// Maximum number of bytes that are read from the OCI runtime's log.
+const LOG_BYTES_MAX: u64 = 1 << 20;
+
 /// Number of threads that runc may need inside a task's cgroup to start a process.
 pub const RUNTIME_THREADS: u64 = 8;
 
@@ -178,11 +181,23 @@ pub fn wait_for_exit(child: u32, cancel: Option<BorrowedFd<'_>>, timeout: PollTi
 }
 
 /// Returns the last error message in the runtime's log, without runc's generic prefix.
-fn last_error(log: File) -> Option<String> {
-    let text = io::read_to_string(log.take(1 << 20)).ok()?;
-    let mut entries = text.lines().rev().filter_map(|line| serde_json::from_str::<LogEntry>(line).ok());
-    let message = entries.find(|entry| entry.level == "error")?.msg;
-    Some(message.rsplit("unable to start container process: ").next()?.to_owned())
+///
+/// The log is a stream of JSON values. runc writes one on each line, and crun spreads each over several lines.
+fn last_error(log: impl Read) -> Option<String> {
+    let mut bytes = Vec::new();
+    log.take(LOG_BYTES_MAX).read_to_end(&mut bytes).ok()?;
+    // A message can quote a path that is not UTF-8.
+    let text = String::from_utf8_lossy(&bytes);
+    let mut rest = text.as_ref();
+    let mut message = None;
+    while !rest.is_empty() {
+        let mut entries = serde_json::Deserializer::from_str(rest).into_iter::<LogEntry>();
+        let errors = entries.by_ref().map_while(Result::ok).filter(|entry| entry.level == "error");
+        message = errors.last().map(|entry| entry.msg).or(message);
+        // Continue after a line that starts no entry.
+        rest = rest.get(entries.byte_offset()..)?.split_once('\n').map_or("", |(_, later)| later);
+    }
+    Some(message?.rsplit("unable to start container process: ").next()?.to_owned())
 }
 
 /// Converts an error message of the OCI runtime into a start error, and decides whether the node or the task is at
@@ -205,6 +220,19 @@ mod tests {
     use std::io::{BufRead, BufReader};
 
     use super::*;
+
+    #[test]
+    fn last_error_is_read_from_runc_and_crun_logs() {
+        let runc =
+            br#"{"level":"error","msg":"runc run failed: unable to start container process: no program"}"#;
+        let crun = b"{\n  \"msg\": \"no \xff\",\n  \"level\": \"error\"\n}";
+        let warning = br#"{"level":"warning","msg":"late"}"#;
+        let read = |parts: &[&[u8]]| last_error(parts.concat().as_slice());
+        assert_eq!(read(&[runc, b"\n", warning]).unwrap(), "no program");
+        assert_eq!(read(&[runc, crun, warning]).unwrap(), "no \u{fffd}");
+        assert_eq!(read(&[warning, b"\nnot JSON\n{}\n", runc, b"\n{\"msg"]).unwrap(), "no program");
+        assert_eq!(read(&[warning]), None);
+    }
 
     #[test]
     fn wait_for_exec_blocks_until_process_calls_execve() {

@@ -78,10 +78,12 @@ fn text(root: &OwnedFd, path: &str) -> Result<String, RuntimeError> {
     }
 }
 
-/// Looks up `USER[:GROUP]`, where each part is a name or a number. An empty user is root.
+/// Looks up `USER[:GROUP]`, where each part is a name or a number. An empty user is root, and an empty group is the
+/// user's own. Docker ignores any further parts.
 fn find_user(wanted: &str, passwd: &str, group: &str) -> Result<User, RuntimeError> {
-    let (user, named_group) = wanted.split_once(':').unwrap_or((wanted, ""));
-    let user = if user.is_empty() { "0" } else { user };
+    let mut parts = wanted.split(':');
+    let user = parts.next().filter(|user| !user.is_empty()).unwrap_or("0");
+    let named_group = parts.next().unwrap_or_default();
     let entry = find_entry(passwd, user);
     let uid = parse_id(entry.as_ref().map_or(user, |fields| fields[2]), "user", "passwd")?;
     Ok(match entry {
@@ -91,7 +93,8 @@ fn find_user(wanted: &str, passwd: &str, group: &str) -> Result<User, RuntimeErr
             let joined = entries(group).filter(|group| group[3].split(',').any(|member| member == fields[0]));
             let groups =
                 joined.map(|group| parse_id(group[2], "group", "group")).collect::<Result<_, _>>()?;
-            User { uid, gid: parse_id(fields[3], "group", "group")?, groups }
+            let gid = if fields[3].is_empty() { 0 } else { parse_id(fields[3], "group", "group")? };
+            User { uid, gid, groups }
         }
     })
 }
@@ -103,7 +106,7 @@ fn group_id(wanted: &str, group: &str) -> Result<u32, RuntimeError> {
 /// Parses a passwd(5) or group(5) file and yields the first four fields of each line. Skips lines without a numeric ID.
 fn entries(file: &str) -> impl Iterator<Item = [&str; 4]> {
     let lines = file.lines().map(|line| {
-        let mut fields = line.split(':');
+        let mut fields = line.trim().split(':');
         [(); 4].map(|()| fields.next().unwrap_or_default())
     });
     lines.filter(|fields| fields[2].parse::<i64>().is_ok())
@@ -148,6 +151,20 @@ mod tests {
         assert_eq!(found("web:staff"), (33, 51, vec![]));
         assert_eq!(found("1000"), (1000, 0, vec![]));
         assert_eq!(found("1000:1001"), (1000, 1001, vec![]));
+    }
+
+    #[test]
+    fn empty_and_extra_parts_of_user_follow_docker() {
+        assert_eq!(found(":"), (0, 0, vec![]));
+        assert_eq!(found("web:"), (33, 44, vec![50]));
+        assert_eq!(found(":1000"), (0, 1000, vec![]));
+        assert_eq!(found("web:staff:extra"), (33, 51, vec![]));
+    }
+
+    #[test]
+    fn untidy_passwd_entries_are_read() {
+        let user = find_user("app", "  app:x:7:::/:/bin/sh\n", "logs:x:50:app \n").unwrap();
+        assert_eq!(user, User { uid: 7, gid: 0, groups: vec![50] });
     }
 
     #[test]
