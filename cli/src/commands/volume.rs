@@ -120,6 +120,7 @@ async fn create(args: CreateArgs, client: &Client, output: &mut Output) -> Resul
         driver: args.driver,
         driver_opts: args.opt.into_iter().collect(),
         labels: args.label.into_iter().collect(),
+        ..VolumeCreate::default()
     };
     Ok(output.line(&client.create_volume(&request).await?.name)?)
 }

@@ -60,6 +60,7 @@ pub fn resources(resources: &model::Resources) -> Result<Resources, ComposeError
     Ok(Resources {
         limits: resources.limits.as_ref().map(amount).transpose()?,
         reservations: resources.reservations.as_ref().map(amount).transpose()?,
+        ..Resources::default()
     })
 }
 

@@ -140,14 +140,15 @@ fn directory(text: &str) -> Result<Option<String>, ConvertError> {
     }
 }
 
-/// Returns whether `part` is syntactically valid as a user or group name or ID.
+/// Returns whether `part` can be the name or ID of a user or group. The image decides whether it exists.
 pub(super) fn is_valid_user_or_group(part: &str) -> bool {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'$');
-    !part.is_empty() && part.bytes().all(plain)
+    !part.is_empty()
+        && !part.contains(|found: char| found == ':' || found.is_whitespace() || found.is_control())
 }
 
+/// Validates `USER[:GROUP]`. Either part can be empty, as in `${UID}:${GID}` with unset variables.
 fn user(text: &str) -> Result<Option<String>, ConvertError> {
-    let mut parts = text.splitn(2, ':');
+    let mut parts = text.split(':').filter(|part| !part.is_empty());
     match text {
         "" => Ok(None),
         _ if parts.all(is_valid_user_or_group) => Ok(Some(text.to_owned())),
@@ -166,9 +167,22 @@ fn stop_signal(text: &str) -> Result<Option<String>, ConvertError> {
     }
 }
 
-/// Validates and converts resource limits and reservations. Fails if an amount is invalid. Also fails on two
-/// unsupported settings: a reservation of PIDs, and a limit on generic resources.
+fn reject_swap(wire: &WireResources) -> Result<(), ConvertError> {
+    if wire.swap_bytes.is_some() {
+        let reason = "a task can swap as much as its memory limit; omit the field";
+        return Err(ConvertError::unsupported("TaskTemplate.Resources.SwapBytes", reason));
+    }
+    if wire.memory_swappiness.is_some_and(|swappiness| swappiness != -1) {
+        let reason = "a task has the swappiness of its node; omit the field";
+        return Err(ConvertError::unsupported("TaskTemplate.Resources.MemorySwappiness", reason));
+    }
+    Ok(())
+}
+
+/// Validates and converts resource limits and reservations. Fails if an amount is invalid. Also fails on the
+/// unsupported settings: a reservation of PIDs, a limit on generic resources, and the settings for swap.
 pub fn resources(wire: &WireResources) -> Result<Resources, ConvertError> {
+    reject_swap(wire)?;
     let none = WireAmount::default();
     let limits = wire.limits.as_ref().unwrap_or(&none);
     let reservations = wire.reservations.as_ref().unwrap_or(&none);
@@ -220,6 +234,7 @@ pub fn show_resources(resources: &Resources) -> WireResources {
             generic_resources: generic::show_reserved(resources),
             ..show_amount(resources.reservations)
         }),
+        ..WireResources::default()
     }
 }
 
@@ -271,7 +286,7 @@ mod tests {
             (error_message(|wire| wire.hostname = "x_".to_owned()), "Hostname"),
             (error_message(|wire| wire.hostname = "x".repeat(64)), "Hostname"),
             (error_message(|wire| wire.dir = "rel".to_owned()), "Dir"),
-            (error_message(|wire| wire.user = "a:b:c".to_owned()), "User"),
+            (error_message(|wire| wire.user = "a\nb".to_owned()), "User"),
             (error_message(|wire| wire.stop_signal = "SIGWHAT".to_owned()), "StopSignal"),
             (error_message(|wire| wire.stop_grace_period = Some(-5)), "StopGracePeriod"),
         ] {
@@ -289,7 +304,11 @@ mod tests {
     #[test]
     fn resource_limit_is_rejected_only_if_below_minimum() {
         let both = |limit: WireAmount, reserved: WireAmount| {
-            resources(&WireResources { limits: Some(limit), reservations: Some(reserved) })
+            resources(&WireResources {
+                limits: Some(limit),
+                reservations: Some(reserved),
+                ..WireResources::default()
+            })
         };
         let memory = |bytes| WireAmount { memory_bytes: bytes, ..WireAmount::default() };
         let cpu = |nanos| WireAmount { nano_cpus: nanos, ..WireAmount::default() };

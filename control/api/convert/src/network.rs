@@ -1,6 +1,5 @@
 //! Converts networks between Docker's API types and the cluster's internal types.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -186,7 +185,7 @@ pub fn show(network: &Network) -> WireNetwork {
         created: time_text(network.meta.created_at),
         scope: "swarm".to_owned(),
         driver: OVERLAY.to_owned(),
-        enable_ipv6: false,
+        enable_ipv4: true,
         ipam: Ipam {
             driver: "default".to_owned(),
             options: Map::new(),
@@ -200,9 +199,9 @@ pub fn show(network: &Network) -> WireNetwork {
         internal: network.spec.internal,
         attachable: network.spec.attachable,
         ingress: network.spec.ingress,
-        containers: BTreeMap::new(),
         options,
         labels,
+        ..WireNetwork::default()
     }
 }
 
@@ -221,6 +220,7 @@ pub fn show_view(id: NetworkId, network: &NetworkView) -> WireNetwork {
         id: id.to_string(),
         scope: "swarm".to_owned(),
         driver: OVERLAY.to_owned(),
+        enable_ipv4: true,
         ipam: Ipam { driver: "default".to_owned(), config: vec![range], ..Ipam::default() },
         internal: network.internal,
         ingress: network.ingress,

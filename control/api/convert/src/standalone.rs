@@ -209,7 +209,7 @@ fn resources(host: &CreateHostConfig) -> Result<Resources, ConvertError> {
         pids: host.pids_limit.max(0),
         ..ResourceAmount::default()
     };
-    container::resources(&WireResources { limits: Some(limits), reservations: None })
+    container::resources(&WireResources { limits: Some(limits), ..WireResources::default() })
 }
 
 fn mounts(wire: &ContainerCreate, mut mounts: Vec<Mount>) -> Result<Vec<Mount>, ConvertError> {

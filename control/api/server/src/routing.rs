@@ -7,6 +7,8 @@ pub mod access;
 mod data_access;
 mod exec_relay;
 mod forward;
+mod media_types;
+mod older_versions;
 pub mod remote_api;
 pub mod route;
 pub mod router;

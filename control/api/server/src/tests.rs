@@ -2,6 +2,7 @@
 //! leaves the store unchanged.
 
 mod access;
+mod api_versions;
 mod audit;
 mod compatibility;
 mod containers;

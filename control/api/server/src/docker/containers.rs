@@ -9,12 +9,13 @@ mod engine_containers;
 pub mod exec;
 pub mod exec_runner;
 pub mod exec_sessions;
-mod filter;
+pub mod filter;
 pub mod logs;
 pub mod port_forward;
 pub(crate) mod retained_logs;
 pub mod service_logs;
 pub mod show;
+pub mod size;
 pub mod stats;
 
 use std::cmp::Reverse;
@@ -27,7 +28,7 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use futures_util::TryStreamExt;
-use mesh_api::engine::container::{ContainerSummary, ContainerWait};
+use mesh_api::engine::container::ContainerWait;
 use mesh_core::id::TaskId;
 use mesh_core::label::ATTACHMENT;
 use mesh_core::object::Health;
@@ -36,9 +37,10 @@ use mesh_rpc::proto::{KillRequest, RemoveRequest};
 use mesh_runtime::Runtime;
 use mesh_runtime::task::{ExistingTask, RunState, signal_number};
 use nix::sys::signal::Signal;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use self::filter::ContainerFilter;
+use self::size::ContainerSize;
 use super::DockerApi;
 use crate::cluster::target::{Target, document};
 use crate::error::{ApiError, conflict};
@@ -64,7 +66,14 @@ pub async fn list(State(api): State<DockerApi>, uri: Uri, params: Params) -> Res
     let wanted = ContainerFilter::read(&api, &params, &tasks).await?;
     let health = health(&api);
     let own = tasks.iter().filter(|task| wanted.matches(task, health.of(task)));
-    let mut found: Vec<Value> = own.map(|task| json!(show::summary(task, health.of(task)))).collect();
+    let mut found = Vec::new();
+    for task in own {
+        let mut shown = json!(show::summary(task, health.of(task)));
+        if params.flag("size") {
+            ContainerSize::measure(&api, task).await?.add_to(&mut shown);
+        }
+        found.push(shown);
+    }
     if let Some(engine) = api.backend.engine().filter(|_| wanted.includes_non_tasks()) {
         found.extend(engine_containers::list(&engine, &uri, &wanted).await?);
     }
@@ -85,12 +94,6 @@ pub async fn all(api: &DockerApi) -> Vec<ExistingTask> {
     tasks
 }
 
-/// Converts local tasks to entries of Docker's container list.
-pub fn summaries(api: &DockerApi, tasks: &[ExistingTask]) -> Vec<ContainerSummary> {
-    let health = health(api);
-    tasks.iter().map(|task| show::summary(task, health.of(task))).collect()
-}
-
 /// Handles `GET /containers/ID/json`.
 pub async fn inspect(Extension(mut target): Extension<Target>) -> Result<Response, ApiError> {
     Ok(document(target.node.inspect(target.request()).await?))
@@ -103,9 +106,32 @@ pub async fn stop(Extension(mut target): Extension<Target>) -> Result<StatusCode
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Handles `POST /containers/ID/wait`. Returns the exit status once the task has ended. Docker's `condition` parameter
-/// is ignored, because a task never restarts.
-pub async fn wait(Extension(mut target): Extension<Target>) -> Result<Response, ApiError> {
+/// The `condition` parameter of `POST /containers/ID/wait`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WaitCondition {
+    NotRunning,
+    NextExit,
+    Removed,
+}
+
+impl WaitCondition {
+    pub fn read(params: &Params) -> Result<Self, ApiError> {
+        match params.text("condition") {
+            "" | "not-running" => Ok(Self::NotRunning),
+            "next-exit" => Ok(Self::NextExit),
+            "removed" => Ok(Self::Removed),
+            other => {
+                let reason = format!("{other:?} is not one of not-running, next-exit or removed");
+                Err(ApiError::field("condition", reason))
+            }
+        }
+    }
+}
+
+/// Handles `POST /containers/ID/wait`. Returns the exit status once the task has ended. Every valid `condition` has the
+/// same effect, because a task never restarts.
+pub async fn wait(Extension(mut target): Extension<Target>, params: Params) -> Result<Response, ApiError> {
+    WaitCondition::read(&params)?;
     let exits = target.node.wait(target.request()).await?.into_inner();
     // Send the response headers at once, and stream the body when the container exits. Clients take the headers as
     // confirmation that the wait has begun.

@@ -2,12 +2,50 @@
 
 use axum::Json as JsonResponse;
 use axum::extract::State;
-use mesh_runtime::volume::{Volume, disk_usage};
+use axum::http::Uri;
+use mesh_runtime::volume::Volume;
+use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{DockerApi, containers, images, volumes};
+use super::containers::size::{ContainerSize, directory_size};
+use super::{DockerApi, containers, image_list, images, volumes};
 use crate::error::ApiError;
-use crate::http::extract::Path;
+use crate::http::extract::{Params, Path, repeated};
+use crate::http::version::ClientVersion;
+
+/// The values of the `type` parameter, each with its field in the response from API 1.52 on, and its older field.
+const KINDS: [(&str, &str, &str); 4] = [
+    ("image", "ImageUsage", "Images"),
+    ("container", "ContainerUsage", "Containers"),
+    ("volume", "VolumeUsage", "Volumes"),
+    ("build-cache", "BuildCacheUsage", "BuildCache"),
+];
+
+/// The disk usage of all objects of one type. Sizes are in bytes.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Usage {
+    active_count: u64,
+    total_count: u64,
+    reclaimable: u64,
+    total_size: u64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    items: Vec<Value>,
+}
+
+impl Usage {
+    /// Adds an object whose removal would free `size` bytes.
+    fn add(&mut self, item: Value, size: u64, is_active: bool) {
+        self.items.push(item);
+        self.total_count += 1;
+        self.total_size += size;
+        if is_active {
+            self.active_count += 1;
+        } else {
+            self.reclaimable += size;
+        }
+    }
+}
 
 /// Handles `GET /plugins`. The list is always empty.
 pub async fn plugins() -> JsonResponse<Vec<Value>> {
@@ -20,36 +58,74 @@ pub async fn plugin(Path(reference): Path) -> ApiError {
     ApiError::NotFound { kind: "plugin", reference }
 }
 
-/// Handles `GET /system/df`.
-pub async fn of_node(State(api): State<DockerApi>) -> Result<JsonResponse<Value>, ApiError> {
-    let tasks = containers::all(&api).await;
-    let containers = containers::summaries(&api, &tasks);
-    let (mut images, layers_size) = images::list_with_sizes(&api).await?;
-    for image in &mut images {
-        let is_used = |used: &str| {
-            mesh_core::image::matches_reference(used, &image.id)
-                || image.repo_tags.iter().any(|tag| tag == used)
-        };
-        let users = tasks.iter().filter(|task| is_used(&task.launch.image)).count();
-        image.containers = i64::try_from(users).unwrap_or(i64::MAX);
+/// Handles `GET /system/df`. As in Docker, the response has the older fields unless the client sets `verbose`.
+pub async fn of_node(
+    State(api): State<DockerApi>,
+    version: ClientVersion,
+    uri: Uri,
+    params: Params,
+) -> Result<JsonResponse<Value>, ApiError> {
+    let wanted = repeated(&uri, "type");
+    if let Some(unknown) = wanted.iter().find(|name| KINDS.iter().all(|(kind, ..)| kind != name)) {
+        let reason = format!("{unknown:?} is not one of image, container, volume or build-cache");
+        return Err(ApiError::field("type", reason));
     }
-    let volumes = api.backend.volumes().list().await?;
-    let measured = tokio::task::spawn_blocking(move || {
-        let show = |volume: &Volume| {
-            let mut shown = json!(volumes::show(volume));
-            shown["UsageData"] =
-                json!({"Size": disk_usage(&volume.mountpoint), "RefCount": volume.users.len()});
-            shown
+    let has_summaries = !version.is_before(52);
+    let mut response = json!({});
+    for (kind, field, older_field) in KINDS {
+        if !wanted.is_empty() && !wanted.iter().any(|name| name == kind) {
+            continue;
+        }
+        let mut usage = match kind {
+            "image" => of_images(&api).await?,
+            "container" => of_containers(&api).await?,
+            "volume" => of_volumes(&api).await?,
+            _ => Usage::default(),
         };
-        volumes.iter().map(show).collect::<Vec<_>>()
-    });
-    let volumes =
-        measured.await.map_err(|error| ApiError::Cluster { message: error.to_string(), retry: true })?;
-    Ok(JsonResponse(json!({
-        "LayersSize": layers_size,
-        "Images": images,
-        "Containers": containers,
-        "Volumes": volumes,
-        "BuildCache": [],
-    })))
+        if !(has_summaries && params.flag("verbose")) {
+            response[older_field] = std::mem::take(&mut usage.items).into();
+            if kind == "image" {
+                response["LayersSize"] = usage.total_size.into();
+            }
+        }
+        if has_summaries {
+            response[field] = json!(usage);
+        }
+    }
+    Ok(JsonResponse(response))
+}
+
+async fn of_images(api: &DockerApi) -> Result<Usage, ApiError> {
+    let (mut images, total_size) = images::list_with_sizes(api).await?;
+    image_list::count_containers(api, &mut images).await;
+    let mut usage = Usage::default();
+    for image in images {
+        let unshared = image.size.saturating_sub(image.shared_size.unsigned_abs());
+        usage.add(json!(image), unshared, image.containers > 0);
+    }
+    Ok(Usage { total_size, ..usage })
+}
+
+async fn of_containers(api: &DockerApi) -> Result<Usage, ApiError> {
+    let health = containers::health(api);
+    let mut usage = Usage::default();
+    for task in containers::all(api).await {
+        let size = ContainerSize::measure(api, &task).await?;
+        let mut shown = json!(containers::show::summary(&task, health.of(&task)));
+        size.add_to(&mut shown);
+        usage.add(shown, size.writable, containers::is_running(&task));
+    }
+    Ok(usage)
+}
+
+async fn of_volumes(api: &DockerApi) -> Result<Usage, ApiError> {
+    let mut usage = Usage::default();
+    for volume in api.backend.volumes().list().await? {
+        let Volume { mountpoint, users, .. } = &volume;
+        let size = directory_size(mountpoint.clone()).await?;
+        let mut shown = json!(volumes::show(&volume));
+        shown["UsageData"] = json!({"Size": size, "RefCount": users.len()});
+        usage.add(shown, size, !users.is_empty());
+    }
+    Ok(usage)
 }

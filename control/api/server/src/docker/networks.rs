@@ -1,5 +1,7 @@
 //! Handlers that list, create, inspect and delete overlay networks.
 
+mod usage;
+
 use std::collections::BTreeMap;
 
 use axum::Json as JsonResponse;
@@ -68,6 +70,7 @@ fn predefined(api: &DockerApi) -> impl Iterator<Item = WireNetwork> + use<> {
         created: time_text(Timestamp::ZERO),
         scope: "local".to_owned(),
         driver: driver.to_owned(),
+        enable_ipv4: true,
         ipam: Ipam { driver: "default".to_owned(), ..Ipam::default() },
         ..WireNetwork::default()
     })
@@ -173,6 +176,10 @@ pub async fn inspect(
     }
     let found = store.find_network(&id).map_err(Refusal::from)?;
     let mut shown = network::show(found);
+    shown.status = Some(usage::addresses(found, &store));
+    if params.flag("verbose") {
+        shown.services = usage::services(found, &store);
+    }
     if let Some(node) = api.cluster.info().node {
         shown.containers = containers_in(found, node, &store);
     }

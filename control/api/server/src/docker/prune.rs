@@ -59,7 +59,7 @@ impl PruneFilter {
 }
 
 /// Parses an `until` value: a duration before now, an RFC 3339 time, or a Unix timestamp in seconds.
-fn parse_until(text: &str) -> Option<Timestamp> {
+pub fn parse_until(text: &str) -> Option<Timestamp> {
     if let Ok(ago) = duration(text) {
         return Some(now() - ago);
     }

@@ -168,7 +168,8 @@ fn describe(node: &NodeInfo, described: &NodeDescription, store: Option<&Store>)
         cgroup_driver: "cgroupfs".to_owned(),
         cgroup_version: cgroup_version().to_owned(),
         kernel_version: kernel(),
-        operating_system: distribution_name(),
+        operating_system: os_release("PRETTY_NAME"),
+        os_version: os_release("VERSION_ID"),
         os_type: "linux".to_owned(),
         architecture: described.arch.clone(),
         ncpu: described.resources.nano_cpus / 1_000_000_000,
@@ -226,10 +227,11 @@ fn cgroup_version() -> &'static str {
     if std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists() { "2" } else { "1" }
 }
 
-fn distribution_name() -> String {
+/// Returns a value from os-release(5), or an empty string if it is missing.
+fn os_release(key: &str) -> String {
     let text = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
     text.lines()
-        .find_map(|line| line.strip_prefix("PRETTY_NAME="))
-        .map(|name| name.trim_matches('"').to_owned())
+        .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
+        .map(|value| value.trim_matches('"').to_owned())
         .unwrap_or_default()
 }

@@ -18,6 +18,7 @@ use super::DockerApi;
 use super::prune::{PruneFilter, ServiceNeeds};
 use crate::error::ApiError;
 use crate::http::extract::{Json, Params, Path};
+use crate::http::version::ClientVersion;
 
 const FILTERS: [&str; 4] = ["dangling", "driver", "label", "name"];
 
@@ -58,6 +59,11 @@ pub async fn create(
     State(api): State<DockerApi>,
     Json(wanted): Json<VolumeCreate>,
 ) -> Result<(StatusCode, JsonResponse<WireVolume>), ApiError> {
+    if wanted.cluster_volume_spec.is_some() {
+        let reason =
+            "CSI plugins are not supported; create the volume without the options for cluster volumes";
+        return Err(ApiError::unsupported("ClusterVolumeSpec", reason));
+    }
     if api.backend.engine().is_none() && !matches!(wanted.driver.as_str(), "" | "local") {
         let message = format!(
             "volume driver {:?} not found: this node supports only the \"local\" driver",
@@ -105,19 +111,22 @@ pub async fn remove(
 }
 
 /// Handles `POST /volumes/prune`. Removes the volumes that no container or service uses. Named volumes are removed only
-/// with the filter `all`.
+/// with the filter `all`, or for a client older than API 1.42, which introduced that filter.
 pub async fn prune(
     State(api): State<DockerApi>,
+    version: ClientVersion,
     params: Params,
 ) -> Result<JsonResponse<VolumesPruned>, ApiError> {
     let wanted = PruneFilter::read(&params, &["all"])?;
+    let all = match wanted.filters.get("all") {
+        Some(_) => wanted.filters.allows("all", true),
+        None => version.is_before(42),
+    };
     let needs = ServiceNeeds::read(&api).await?;
     let volumes = api.backend.volumes();
     let mut pruned = VolumesPruned::default();
     for volume in volumes.list().await? {
         let anonymous = volume.spec.labels.contains_key(ANONYMOUS_LABEL);
-        // Check that the `all` filter is present, because `allows` returns true for an absent filter.
-        let all = wanted.filters.get("all").is_some() && wanted.filters.allows("all", true);
         // A stale copy left by a volume move can be pruned, because no task can use it. Keep a copy whose move is
         // unfinished, because it may be the only complete copy.
         let is_needed = match volume.spec.labels.get(STALE_LABEL) {

@@ -75,6 +75,12 @@ impl<S: Send + Sync> FromRequestParts<S> for IsDeployer {
     }
 }
 
+/// Returns all values of a query parameter that can be repeated.
+pub fn repeated(uri: &Uri, name: &str) -> Vec<String> {
+    let all: Vec<(String, String)> = Query::try_from_uri(uri).map(|Query(all)| all).unwrap_or_default();
+    all.into_iter().filter(|(key, _)| key == name).map(|(_, value)| value).collect()
+}
+
 /// The query parameters of a request.
 pub struct Params(HashMap<String, String>);
 
@@ -90,6 +96,11 @@ impl Params {
     /// Parses the query parameters of `uri`. An invalid query yields no parameters.
     pub fn of(uri: &Uri) -> Self {
         Self(Query::try_from_uri(uri).map(|Query(params)| params).unwrap_or_default())
+    }
+
+    /// Returns parameters that consist only of `filters`.
+    pub fn with_filters(filters: &Filters) -> Self {
+        Self(HashMap::from([("filters".to_owned(), filters.to_json())]))
     }
 
     /// Returns a parameter, or an empty string if it is absent.

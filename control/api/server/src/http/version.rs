@@ -1,6 +1,35 @@
 //! API versions in request paths, such as `/v1.41/services`.
 
+use std::convert::Infallible;
+
+use axum::extract::FromRequestParts;
+use axum::http::Extensions;
+use axum::http::request::Parts;
 use mesh_api::{API_VERSION, MIN_API_VERSION};
+
+/// The API version in a request's path. A request without one gets the newest version. Only the node that receives
+/// the request knows the version.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ClientVersion(pub Option<(u16, u16)>);
+
+impl ClientVersion {
+    pub fn of(extensions: &Extensions) -> Self {
+        extensions.get().copied().unwrap_or_default()
+    }
+
+    /// Returns whether the client uses a version older than `1.minor`.
+    pub fn is_before(self, minor: u16) -> bool {
+        self.0.is_some_and(|version| version < (1, minor))
+    }
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for ClientVersion {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, Infallible> {
+        Ok(Self::of(&parts.extensions))
+    }
+}
 
 /// Splits `/v1.41/services` into `1.41` and `/services`.
 pub fn split_version(path: &str) -> Option<(&str, &str)> {

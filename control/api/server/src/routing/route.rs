@@ -144,6 +144,8 @@ pub struct Route {
     pub disclosure: Disclosure,
     /// Whether the handler reads the request body as a stream. `http/body.rs` buffers all other bodies.
     pub streams_body: bool,
+    /// Whether the parameter `platform` or `platforms` selects a variant of an image. `docker/platform.rs` checks it.
+    pub takes_platform: bool,
     /// Whether each request carries one forwarded connection. `exec_relay.rs` connects the client's upgraded connection
     /// to the bodies of the request and the response.
     pub is_tunnel: bool,
@@ -188,6 +190,7 @@ impl Route {
             body_max: BODY_MAX,
             disclosure: Disclosure::Redacted,
             streams_body: false,
+            takes_platform: false,
             is_tunnel: false,
             is_repeatable: |_| true,
             encode_spec: |_, _| None,
@@ -234,6 +237,10 @@ impl Route {
 
     pub fn streams_body(self) -> Self {
         Self { streams_body: true, ..self }
+    }
+
+    pub fn takes_platform(self) -> Self {
+        Self { takes_platform: true, ..self }
     }
 
     pub fn tunnel(self) -> Self {

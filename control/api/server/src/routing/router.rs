@@ -11,17 +11,17 @@ use super::access::{RedactionLimit, authorize};
 use super::route::{Route, ServedBy};
 use super::state::Api;
 use super::streams::{Streams, limit_streams};
-use super::{data_access, exec_relay, forward, routes, task_node};
+use super::{data_access, exec_relay, forward, media_types, older_versions, routes, task_node};
 use crate::cluster::audit;
 use crate::docker::engine::{ClientUri, pass_to_engine};
 use crate::docker::standalone::handlers as standalone;
-use crate::docker::system;
+use crate::docker::{platform, system};
 use crate::error::ApiError;
 use crate::http::Credential;
 use crate::http::body::{LargeBodies, discard_body, read_body};
 use crate::http::extract::RawPath;
 use crate::http::next::Next;
-use crate::http::version::{check_version, split_version};
+use crate::http::version::{ClientVersion, check_version, split_version, version_number};
 
 /// The state of one router. Each router has its own limits.
 struct RouterState {
@@ -77,6 +77,8 @@ async fn serve_client(
     let route = find_route(&mut request);
     // The stages are listed from last to first.
     let next = Next::new(|request| dispatch(api.clone(), route, request));
+    let next = if route.takes_platform { Next::new(|request| platform::check(request, next)) } else { next };
+    let next = Next::new(|request| older_versions::serve(route, request, next));
     let next = if route.streams_body {
         next
     } else {
@@ -86,9 +88,8 @@ async fn serve_client(
     let next = Next::new(|request| data_access::serve(api, tunnels, route, request, next));
     let next = Next::new(|request| limit_streams(streams, route, request, next));
     let next = if route.is_tunnel { Next::new(|request| exec_relay::tunnel(request, next)) } else { next };
-    system::add_headers(
-        authorize(&*api.cluster, redactions, route, credential, request, next).await.into_response(),
-    )
+    let next = Next::new(|request| authorize(&*api.cluster, redactions, route, credential, request, next));
+    system::add_headers(media_types::negotiate(route, request, next).await)
 }
 
 async fn serve_manager(State(state): State<Arc<RouterState>>, mut request: Request) -> Response {
@@ -143,6 +144,7 @@ fn strip_version(request: &mut Request) -> Result<(), ApiError> {
     let asked = request.uri().clone();
     if let Some((version, path)) = split_version(asked.path()) {
         check_version(version)?;
+        request.extensions_mut().insert(ClientVersion(version_number(version)));
         let query = asked.query().map(|query| format!("?{query}")).unwrap_or_default();
         if let Ok(uri) = format!("{path}{query}").parse() {
             *request.uri_mut() = uri;

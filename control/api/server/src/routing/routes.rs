@@ -26,7 +26,9 @@ use crate::docker::engine::EngineRule::{
 };
 use crate::docker::objects::{nodes, secrets_and_configs, services, stack_images, stacks, tasks};
 use crate::docker::standalone::{attach, handlers as standalone};
-use crate::docker::{disk_usage, events, images, networks, prune, registries, system, unsupported, volumes};
+use crate::docker::{
+    disk_usage, events, image_list, images, networks, prune, registries, system, unsupported, volumes,
+};
 use crate::observe::{
     capture, diagnostics, dns, explain, flows, metrics, notifications, paths, policy, rollout, routes,
     status, traffic, usage, watch,
@@ -104,7 +106,7 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(ANY, "/networks/{id}/disconnect", unsupported::connect, ThisNode).engine(IfNetwork),
 
     Route::new(GET, "/containers/json", containers::list, ThisNode).open_to(Discovery),
-    Route::new(POST, "/containers/create", standalone::create, Engine).engine(CreateContainer),
+    Route::new(POST, "/containers/create", standalone::create, Engine).engine(CreateContainer).takes_platform(),
     Route::new(POST, "/containers/prune", prune::containers, Engine).engine(PruneContainers),
     Route::new(GET, "/containers/{id}/json", containers::inspect, TaskNode(Inspect)).open_to(Discovery),
     Route::new(GET, "/containers/{id}/logs", logs::of_container, TaskNode(AnyState)).endless(FOLLOW)
@@ -149,17 +151,17 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/volumes/{name}", volumes::inspect, ThisNode).open_to(Viewer),
     Route::new(DELETE, "/volumes/{name}", volumes::remove, ThisNode),
 
-    Route::new(GET, "/images/json", images::list, Engine).open_to(Viewer),
-    Route::new(GET, "/images/get", images::save, Engine),
-    Route::new(POST, "/images/load", images::load, Engine).streams_body(),
-    Route::new(POST, "/images/create", images::create, Engine).engine(IfPull).streams_body(),
+    Route::new(GET, "/images/json", image_list::list, Engine).open_to(Viewer),
+    Route::new(GET, "/images/get", images::save, Engine).takes_platform(),
+    Route::new(POST, "/images/load", images::load, Engine).takes_platform().streams_body(),
+    Route::new(POST, "/images/create", images::create, Engine).engine(IfPull).takes_platform().streams_body(),
     // meshd prunes images itself, because the Docker Engine does not know which images the services need.
     Route::new(POST, "/images/prune", images::prune, ThisNode),
-    Route::new(GET, "/images/{*name}/json", images::inspect, Engine).open_to(Viewer),
-    Route::new(GET, "/images/{*name}/history", images::history, Engine),
-    Route::new(GET, "/images/{*name}/get", images::save_one, Engine),
+    Route::new(GET, "/images/{*name}/json", images::inspect, Engine).takes_platform().open_to(Viewer),
+    Route::new(GET, "/images/{*name}/history", images::history, Engine).takes_platform(),
+    Route::new(GET, "/images/{*name}/get", images::save_one, Engine).takes_platform(),
     Route::new(POST, "/images/{*name}/tag", images::tag, Engine),
-    Route::new(DELETE, "/images/{*name}", images::remove, Engine),
+    Route::new(DELETE, "/images/{*name}", images::remove, Engine).takes_platform(),
     Route::new(ANY, "/images/**", unsupported::needs_engine, Engine),
     Route::new(GET, "/distribution/{*name}/json", registries::look_up, Leader),
     Route::new(POST, "/auth", registries::check_login, Engine),

@@ -44,7 +44,7 @@ async fn image_errors_use_same_http_status_codes_as_docker() {
         ("POST", "/images/load", 400, "neither a manifest.json nor an index.json"),
         ("POST", "/images/create?fromSrc=-&repo=A", 400, "invalid reference format"),
         ("POST", "/images/create?fromSrc=-&changes=RUN%20x", 400, "invalid change \"RUN x\""),
-        ("GET", "/images/json?filters=%7B%22until%22%3A%5B%221%22%5D%7D", 400, "Invalid filter 'until'"),
+        ("GET", "/images/json?filters=%7B%22other%22%3A%5B%221%22%5D%7D", 400, "Invalid filter 'other'"),
     ] {
         let (found, message) = client.refusal(method, path, "").await;
         assert_eq!((found, message.contains(expected)), (status, true), "{method} {path}: {message}");

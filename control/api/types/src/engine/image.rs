@@ -24,11 +24,11 @@ pub struct ImageSummary {
     pub created: i64,
     /// Total size of the image's files in bytes.
     pub size: u64,
-    /// Size in bytes of the layers that other images also use, or -1 if it was not calculated. Only `GET /system/df`
-    /// calculates it.
+    /// Size in bytes of the layers that other images also use, or -1 if it was not calculated. The parameter
+    /// `shared-size` requests it.
     pub shared_size: i64,
     pub labels: Map,
-    /// Number of containers that use the image, or -1 if it was not calculated. Only `GET /system/df` calculates it.
+    /// Number of containers that use the image, or -1 if it was not calculated.
     pub containers: i64,
 }
 

@@ -35,6 +35,8 @@ pub struct Network {
     pub scope: String,
     /// Name of the network driver, which is `overlay` for cluster networks.
     pub driver: String,
+    #[serde(rename = "EnableIPv4")]
+    pub enable_ipv4: bool,
     #[serde(rename = "EnableIPv6")]
     pub enable_ipv6: bool,
     #[serde(rename = "IPAM")]
@@ -50,6 +52,12 @@ pub struct Network {
     /// Driver options.
     pub options: Map,
     pub labels: Map,
+    /// The network's services by name, with their tasks. A manager returns them for `GET /networks/ID?verbose=true`.
+    #[serde(skip_serializing_if = "blank")]
+    pub services: BTreeMap<String, Value>,
+    /// The numbers of used and free addresses. A manager returns them for `GET /networks/ID`.
+    #[serde(skip_serializing_if = "blank")]
+    pub status: Option<Value>,
 }
 
 /// The body of `POST /networks/create`.

@@ -295,6 +295,12 @@ pub struct Resources {
     /// Resources to reserve for the task. The task is scheduled only on a node that has enough unreserved resources.
     #[serde(skip_serializing_if = "blank")]
     pub reservations: Option<ResourceAmount>,
+    /// Swap limit in bytes. This is not supported.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub swap_bytes: Option<i64>,
+    /// The kernel's swappiness for the task. Only -1, which selects the node's setting, is supported.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_swappiness: Option<i64>,
 }
 
 /// Amounts of CPU, memory and other resources. Zero means no limit or no reservation.

@@ -80,6 +80,9 @@ pub struct SystemInfo {
     pub kernel_version: String,
     /// Name of the Linux distribution.
     pub operating_system: String,
+    /// Version of the Linux distribution, such as `13`.
+    #[serde(rename = "OSVersion")]
+    pub os_version: String,
     /// Always `linux`.
     #[serde(rename = "OSType")]
     pub os_type: String,

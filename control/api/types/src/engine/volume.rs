@@ -51,6 +51,9 @@ pub struct VolumeCreate {
     /// Driver options. The `local` driver accepts `type`, `device` and `o`, as in mount(8).
     #[serde(skip_serializing_if = "blank")]
     pub driver_opts: Map,
+    /// The settings of a volume of a Container Storage Interface (CSI) plugin. These are not supported.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster_volume_spec: Option<serde_json::Value>,
     #[serde(skip_serializing_if = "blank")]
     pub labels: Map,
 }

@@ -177,7 +177,7 @@ async fn resolve_reference(
 }
 
 /// Returns whether a task uses `image`, which is an image name or ID.
-fn uses_image(task: &ExistingTask, image: &str) -> bool {
+pub fn uses_image(task: &ExistingTask, image: &str) -> bool {
     matches_reference(&task.launch.image, image)
         || task.image.id.is_some_and(|id| matches_reference(&format!("@{id}"), image))
 }

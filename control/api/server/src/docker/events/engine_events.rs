@@ -15,6 +15,7 @@ use tokio::time::sleep;
 
 use super::{StreamClosed, Subscriber};
 use crate::docker::engine::Engine;
+use crate::http::response;
 
 /// Delay before reconnecting to the engine's event stream.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -62,12 +63,25 @@ impl EngineEventForwarder {
             text.extend_from_slice(&chunk);
             while let Some(end) = text.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = text.drain(..=end).collect();
-                if !self.tasks.matches_event(&serde_json::from_slice(&line).unwrap_or_default()) {
-                    self.subscriber.lines.send(line.into()).await.map_err(|_| StreamClosed)?;
+                let Ok(mut event) = serde_json::from_slice(&line) else { continue };
+                if !self.tasks.matches_event(&event) {
+                    add_legacy_fields(&mut event);
+                    self.subscriber.lines.send(response::line(&event)).await.map_err(|_| StreamClosed)?;
                 }
             }
         }
         Ok(())
+    }
+}
+
+/// Adds the fields `id`, `status` and `from`. Clients before API 1.52 read them, and Docker 29 omits them.
+fn add_legacy_fields(event: &mut Value) {
+    if event["Type"] == "container" {
+        event["from"] = event["Actor"]["Attributes"]["image"].as_str().unwrap_or_default().into();
+    }
+    if event["Type"] == "container" || event["Type"] == "image" {
+        event["id"] = event["Actor"]["ID"].clone();
+        event["status"] = event["Action"].clone();
     }
 }
 

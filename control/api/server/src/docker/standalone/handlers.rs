@@ -28,7 +28,7 @@ use tracing::Instrument;
 
 use super::attach::set_terminal_size;
 use crate::docker::DockerApi;
-use crate::docker::containers::{self, find_task, is_running};
+use crate::docker::containers::{self, WaitCondition, find_task, is_running};
 use crate::error::{ApiError, conflict};
 use crate::http::extract::{Json, Params};
 use crate::http::response;
@@ -77,12 +77,6 @@ pub async fn create(
         "" => format!("container-{:08x}", SystemEntropy.next_u128() >> 96),
         name => container_name(name)?.to_owned(),
     };
-    if !params.text("platform").is_empty() {
-        return Err(ApiError::unsupported(
-            "platform",
-            "containers use the node's platform; remove the option",
-        ));
-    }
     let new = new_container(&body)?;
     let containers = api.backend.standalone()?;
     if !is_built_in(&new.spec.image) {
@@ -192,17 +186,9 @@ pub async fn wait(
     Extension(container): Extension<ExistingTask>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let (returns_at_once, until_removed) = match params.text("condition") {
-        "" | "not-running" => (container.state == RunState::Prepared, false),
-        "next-exit" => (false, false),
-        "removed" => (false, true),
-        other => {
-            return Err(ApiError::field(
-                "condition",
-                format!("{other:?} is not one of not-running, next-exit or removed"),
-            ));
-        }
-    };
+    let condition = WaitCondition::read(&params)?;
+    let returns_at_once = condition == WaitCondition::NotRunning && container.state == RunState::Prepared;
+    let until_removed = condition == WaitCondition::Removed;
     let mut exit = Exit::watch(&api, &container)?;
     // Wait inside the body stream, so that the response headers are sent at once. Clients take the headers as
     // confirmation that the wait has begun.

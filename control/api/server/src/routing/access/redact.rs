@@ -49,7 +49,7 @@ const PUBLIC_KEYS: &[&str] = &[
     "Addr", "Addresses", "NodeAddr", "IP", "IPAddress", "IPv4Address", "IPv6Address", "GlobalIPv6Address", "Gateway",
     "IPv6Gateway", "MacAddress", "Subnet", "IPRange", "DefaultAddrPool", "Aliases", "DNSNames", "NetworkMode",
     "Protocol", "PublishMode", "HostIp", "HostPort", "Hosts", "ExtraHosts", "Nameservers", "Search", "EndpointIP",
-    "SandboxKey",
+    "SandboxKey", "VIP", "Ports", "Host IP",
     // Mounts.
     "Source", "Target", "Destination", "Mountpoint", "Binds", "Mode", "Propagation", "Consistency", "Subpath", "UID",
     "GID", "LocalVolumes",
@@ -61,7 +61,7 @@ const PUBLIC_KEYS: &[&str] = &[
     // Nodes and their certificates.
     "Architecture", "OS", "Os", "OSType", "Platform", "OperatingSystem", "KernelVersion", "EngineVersion",
     "ServerVersion", "CgroupDriver", "CgroupVersion", "DefaultRuntime", "DockerRootDir", "SecurityOptions", "Volume",
-    "Network", "Log", "TrustRoot", "CertIssuerSubject", "CertIssuerPublicKey",
+    "Network", "Log", "OSVersion", "TrustRoot", "CertIssuerSubject", "CertIssuerPublicKey",
 ];
 
 const ERROR_KEYS: [&str; 2] = ["Err", "Error"];
