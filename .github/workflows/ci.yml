@@ -28,21 +28,7 @@ jobs:
         with:
           persist-credentials: false
 
-      # .ci/setup takes the eBPF toolchain from Debian packages that Ubuntu lacks. It installs the other tools itself.
-      - name: Install Rust and the eBPF toolchain
-        shell: bash
-        env:
-          # The linker's LLVM must not be older than the nightly compiler's, so update both together.
-          NIGHTLY: nightly-2026-03-15
-          LINKER: v0.13.0
-        run: |
-          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
-          rustup toolchain install "$NIGHTLY" --profile minimal --component rust-src
-          # The build looks for a toolchain named nightly.
-          sysroot=$(rustc "+$NIGHTLY" --print sysroot)
-          ln -sT "$sysroot" "${sysroot/$NIGHTLY/nightly}"
-          curl -fsSL "https://github.com/aya-rs/bpf-linker/releases/download/$LINKER/bpf-linker-x86_64-unknown-linux-musl.tar.zst" |
-            tar --zstd -x -C "$HOME/.cargo/bin"
+      - uses: ./.github/actions/toolchain
 
       # This step runs outside the checkout, whose .cargo/config.toml would link the tool statically.
       - name: Install cargo-deny

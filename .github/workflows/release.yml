@@ -26,7 +26,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     # arm64 is untested, so its failure does not hold back the release.
     continue-on-error: ${{ endsWith(matrix.runner, '-arm') }}
-    # .ci/setup takes the eBPF toolchain from Debian 12's packages.
+    # The packages contain Debian 12's glibc, with its licence notice and source code.
     container: rust:1.95.0-bookworm
     timeout-minutes: 90
     steps:
@@ -41,12 +41,13 @@ jobs:
           test -s "tests/formats/${GITHUB_REF_NAME#v}/commit"
 
       # The archive has source packages only for current versions, so glibc is upgraded before it is linked.
-      - name: Install Rust and update glibc
+      - name: Update glibc and install zstd
         run: |
-          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
           sed -i 's/^Types: deb$/Types: deb deb-src/' /etc/apt/sources.list.d/debian.sources
           apt-get update -q
-          apt-get install -q -y libc6-dev
+          apt-get install -q -y libc6-dev zstd
+
+      - uses: ./.github/actions/toolchain
 
       - name: Build the packages
         run: make dist MESH_COMMIT="$(echo "$GITHUB_SHA" | cut -c1-12)"
@@ -61,6 +62,65 @@ jobs:
           name: dist-${{ matrix.runner }}
           path: target/dist
           if-no-files-found: error
+
+  install-on-ubuntu:
+    needs: build
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        format: [deb, tarball]
+    runs-on: ${{ matrix.runner }}
+    continue-on-error: ${{ endsWith(matrix.runner, '-arm') }}
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+
+      - uses: actions/download-artifact@v4
+        with:
+          name: dist-${{ matrix.runner }}
+          path: dist
+
+      - name: Install the Debian package
+        if: matrix.format == 'deb'
+        run: sudo apt-get update -q && sudo apt-get install -q -y ./dist/mesh_*.deb
+
+      - name: Install the tarball
+        if: matrix.format == 'tarball'
+        run: |
+          sudo tar -x -f dist/mesh-*-linux-*.tar.gz -C /usr/local --strip-components=1 --no-overwrite-dir
+          sudo systemctl enable --now meshd
+
+      - name: Serve a request with each runtime
+        run: sudo tests/installed native docker
+
+      - name: Print the log of meshd
+        if: failure()
+        run: uname -r && sudo journalctl --no-pager -u meshd
+
+  install-on-debian:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+
+      - uses: actions/download-artifact@v4
+        with:
+          name: dist-ubuntu-24.04
+          path: dist
+
+      # .ci/setup insists on the eBPF toolchain.
+      - uses: ./.github/actions/toolchain
+
+      - name: Install, run, upgrade and remove the package in a Debian 13 virtual machine
+        run: |
+          .ci/setup vm package
+          sudo --preserve-env=HOME,PATH tests/vm/run package "$PWD"/dist/mesh_*.deb
 
   build-macos:
     runs-on: macos-15
@@ -113,7 +173,7 @@ jobs:
 
   publish:
     if: github.ref_type == 'tag'
-    needs: [test, build, package-macos]
+    needs: [test, install-on-ubuntu, install-on-debian, package-macos]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

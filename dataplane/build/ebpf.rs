@@ -32,8 +32,7 @@ pub fn compile(programs: &Path, target_dir: &Path) -> Result<PathBuf, String> {
         .arg(target_dir)
         .env("CARGO_ENCODED_RUSTFLAGS", rustflags(&linker))
         .stdin(Stdio::null());
-    let output =
-        cargo.output().map_err(|error| format!("cannot run cargo for eBPF: {error}"))?;
+    let output = cargo.output().map_err(|error| format!("cannot run cargo for eBPF: {error}"))?;
     if !output.status.success() {
         return Err(format!("cannot build the eBPF programs:\n{}", String::from_utf8_lossy(&output.stderr)));
     }

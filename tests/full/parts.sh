@@ -87,6 +87,19 @@ debian_package() {
     in_vm package "$package"
 }
 
+# Installs a snapshot of the tree from a git URL, which ignores .cargo/config.toml and Cargo.lock, and tests the result.
+cargo_install() {
+    local work=$target/cargo-install
+    local git=(git --git-dir "$work/source.git" --work-tree . -c user.name=test -c user.email=test@localhost)
+    .ci/setup
+    git init --quiet --bare "$work/source.git"
+    "${git[@]}" add --all
+    "${git[@]}" commit --quiet --allow-empty --message snapshot
+    (cd / && cargo install --debug --force --git "file://$work/source.git" --root "$work" --target-dir "$work/target" \
+        meshd meshctl)
+    with MESH_BIN="$work/bin" run_tests '' "test(/^host_libc::/) | ($(lab_filter docs::readme_ ingress::published_port_reaches))"
+}
+
 part lints lints
 part core long run_tests '' 'package(mesh-core)'
 part simulation long run_tests '' 'binary(sim)'
@@ -145,4 +158,5 @@ part with-encryption with MESH_LAB_ENCRYPTION=on run_tests '' \
 part upgrade-to-next upgrade upgrade::upgrade_to_next next
 part upgrade-from-release upgrade_from_release
 part package debian_package
-part systemd in_vm systemd "$bin"
+part systemd in_vm systemd "${package:-$bin}"
+part cargo-install cargo_install

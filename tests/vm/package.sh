@@ -1,7 +1,7 @@
 # Installs, upgrades and removes the Debian package on one Debian 13 machine without a toolchain. The machine has no
 # package mirror, so it already has runc. Each step builds on the previous steps.
 
-fetch() { cached debian-13-runc bootstrap bpftool,runc; }
+fetch() { cached debian-13-runc bootstrap bpftool,curl,runc; }
 
 run() {
     boot_with_package "$1"
@@ -9,8 +9,8 @@ run() {
     # The addresses are part of the inventory.
     on 1 '/usr/lib/systemd/systemd-networkd-wait-online --any --ipv4; inventory >/root/before'
     local check
-    for check in quick_start_works documentation_is_installed upgrade_keeps_tasks purge_keeps_state \
-        reinstallation_resumes_cluster reset_and_purge_leave_nothing; do
+    for check in release_check_passes quick_start_works documentation_is_installed upgrade_keeps_tasks \
+        purge_keeps_state reinstallation_resumes_cluster reset_and_purge_leave_nothing; do
         step "$check"
         "$check"
     done
@@ -20,7 +20,7 @@ boot_with_package() {
     local root=$scratch/root
     mkdir "$root"
     tar -x -C "$root" -f "$cache/debian-13-runc/root.tar"
-    cp "$1" "$root/root"
+    cp "$1" "$here/../installed" "$root/root"
     install -t "$root/usr/local/bin" "$here/guest/inventory"
     configure_debian 1 "$root"
     create_disk 1 "$root" kernel-stable
@@ -33,6 +33,9 @@ boot_with_package() {
 quietly() { on 1 "cd /root; { $1; } >/root/output 2>&1 || { cat /root/output; exit 1; }"; }
 
 published_port_works() { [[ $(curl -fsS -m 10 --noproxy '*' http://192.0.2.11:8080/) == *client=192.0.2.200:* ]]; }
+
+# The release workflow runs the same script on Ubuntu.
+release_check_passes() { quietly 'apt-get install -y ./mesh_*.deb && ./installed native'; }
 
 # Runs the README's commands for the first node. Only the timers are changed, because emulation is slow.
 quick_start_works() {

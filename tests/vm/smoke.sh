@@ -9,6 +9,8 @@ run() {
     on 1 'ip address add 2001:db8::11/64 dev eth0'
     on 1 'meshctl swarm init --ipv6 on --dispatcher-heartbeat 60s >/dev/null'
     step 'created a cluster'
+    on 1 '! meshctl image pull registry.invalid/app:1 2>/dev/null && kill -0 $(cat /run/meshd.pid) && meshctl node ls' >/dev/null
+    step 'survived a name lookup'
     on 1 'meshctl service create --detach --quiet --no-healthcheck --name web -p 8080:80 mesh/whoami:1'
     eventually client_address_is_preserved
     step 'served a request'

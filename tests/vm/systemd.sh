@@ -27,20 +27,25 @@ on_both() {
     wait $!
 }
 
-# Creates both disks with `make install` of the binaries in $1, and boots the machines.
+# Creates both disks and boots the machines. $1 is the Debian package, or a directory of binaries for `make install`.
 install_machines() {
     local root=$scratch/root n
     for n in 1 2; do
         mkdir "$root"
         tar -x -C "$root" -f "$cache/debian-13/root.tar"
-        make -s -C "$here/../.." -o build install BIN="$1" DESTDIR="$root" PREFIX=/usr/local
-        strip "$root"/usr/local/bin/*
+        if [ -f "$1" ]; then
+            cp "$1" "$root/root"
+        else
+            make -s -C "$here/../.." -o build install BIN="$1" DESTDIR="$root" PREFIX=/usr/local
+            strip "$root"/usr/local/bin/*
+        fi
         configure_debian "$n" "$root"
         [ "$n" = 2 ] || SYSTEMD_OFFLINE=1 SYSTEMD_LOG_LEVEL=err chroot "$root" systemctl -q disable docker docker.socket containerd
         create_disk "$n" "$root" kernel-stable
         rm -r "$root"
     done
     boot_both
+    [ ! -f "$1" ] || on_both 'apt-get install -y /root/mesh_*.deb >/dev/null'
 }
 
 boot_both() {
@@ -67,7 +72,7 @@ quick_start_works() {
     quick_start_commands >"$scratch/commands"
     while read -r prompt command <&3; do
         case "$prompt $command" in
-        # package.sh tests the package. These machines use `make install`, which does not enable meshd.
+        # mesh is already installed, but `make install` does not enable meshd.
         'nodes apt install '*) on_both 'systemctl enable --now meshd' ;;
         *'swarm init'*) token=$(on "${prompt#node}" "$command --dispatcher-heartbeat 30s" | grep -o 'SWMTKN-[^ ]*') ;;
         *'swarm join'*)

@@ -7,5 +7,6 @@ mod authorization;
 mod certificates;
 mod cluster;
 mod common;
+mod host_libc;
 mod managers;
 mod sessions;
