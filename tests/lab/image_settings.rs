@@ -88,5 +88,5 @@ fn native_runtime_starts_what_docker_run_starts() {
 #[test]
 #[ignore = "slow"]
 fn docker_runtime_starts_what_docker_run_starts() {
-    in_docker(|| compare_with_docker_run("dsettings"));
+    in_docker(|| compare_with_docker_run("dsetting"));
 }
