@@ -116,7 +116,7 @@ lab_part clustered-software clients clustered_software::
 lab_part membership '' walk::
 tmpfs=false lab_part disks '' backup:: disks:: recovery:: state_files::
 tmpfs=false lab_part volumes '' volume
-tmpfs=false lab_part repository backup repository::
+tmpfs=false lab_part repository backup repository:: repository_storage::
 tmpfs=false lab_part repository-faults backup repository_faults::
 tmpfs=false lab_part tutorial '' tutorials::production::
 lab_part updates clients proxies:: updates::

@@ -89,6 +89,7 @@ mod registry;
 mod releases;
 mod repository;
 mod repository_faults;
+mod repository_storage;
 mod requests;
 mod reset;
 mod resolvers;

@@ -32,13 +32,13 @@ pub struct Desk<'a> {
 }
 
 impl<'a> Desk<'a> {
-    fn new(lab: &'a Lab) -> Self {
+    pub fn new(lab: &'a Lab) -> Self {
         let dir = TempDir::new().unwrap();
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).unwrap();
         Self { lab, dir }
     }
 
-    fn write_env(&self, location: &str, more: &str) {
+    pub fn write_env(&self, location: &str, more: &str) {
         let text = format!("RESTIC_REPOSITORY={location}\nRESTIC_PASSWORD={PASSWORD}\n{more}");
         fs::write(self.dir.path().join("backup.env"), text).unwrap();
     }
@@ -60,7 +60,7 @@ impl<'a> Desk<'a> {
     }
 
     /// Runs a server on the lab's client until it accepts connections on `port`.
-    fn serve(&self, command: &mut Command, port: u16) -> KillOnDrop {
+    pub fn serve(&self, command: &mut Command, port: u16) -> KillOnDrop {
         let log =
             || File::options().create(true).append(true).open(self.dir.path().join("server.log")).unwrap();
         command.current_dir(&self.dir).stdout(log()).stderr(log());
@@ -106,7 +106,7 @@ impl<'a> Desk<'a> {
 }
 
 /// Makes `node` a machine outside the cluster.
-fn set_aside(lab: &Lab, node: u8) {
+pub fn set_aside(lab: &Lab, node: u8) {
     lab.ctl_on(node, &["swarm", "leave"]).ok();
     lab.must(&format!("node rm --force n{node}"));
 }

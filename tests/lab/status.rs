@@ -209,4 +209,10 @@ fn ntfy_shows_message_as_text() {
         last["message"].as_str().unwrap().starts_with("[mesh on n1] CRITICAL: service waits: 0 of 1"),
         "{last}"
     );
+
+    let plain = format!("{}2", Receiver::url());
+    meshctl_stdin(&lab.socket(1), &["notify", "set", "webhook", "--type", "ntfy"], &plain).ok();
+    let poll = format!("meshctl lab exec client -- curl -s --noproxy '*' '{plain}/raw?poll=1'");
+    let shown = lab.shell(lab.disk(1), &poll).ok();
+    assert!(shown.starts_with("[mesh on n1] This is a test."), "{shown}");
 }

@@ -55,10 +55,15 @@ pub enum Verb {
 
 /// Arguments of `meshctl backup setup`.
 #[derive(Debug, Args)]
-#[command(after_help = "Without a repository, only the given settings change.\n\n\
+#[command(
+    after_help = "Without a repository, only the given settings change. The files that RESTIC_CACERT, \
+        RESTIC_TLS_CLIENT_CERT and GOOGLE_APPLICATION_CREDENTIALS name are read here, and stored in the cluster. If the \
+        storage is append-only, the command shows how another machine must delete old backups.\n\n\
         Examples:\n  meshctl backup setup --env-file backup.env s3:https://s3.example.com/backups/shop\n  \
+        meshctl backup setup --env-file backup.env -o s3.bucket-lookup=dns\n  \
         meshctl backup setup --ssh-key backup.key sftp:backup@nas.example.com:shop\n  \
-        meshctl backup setup --schedule '0 */6 * * *' --keep-monthly 12")]
+        meshctl backup setup --schedule '0 */6 * * *' --keep-monthly 12"
+)]
 pub struct SetupArgs {
     /// The restic repository, which is created if necessary [default: the one in --env-file]
     repository: Option<String>,
@@ -137,12 +142,26 @@ fn next_run(status: &BackupStatus) -> String {
 
 fn describe_settings(status: &BackupStatus) -> String {
     let BackupStatus { repository, schedule, time_zone, keep_daily, keep_weekly, keep_monthly, .. } = status;
+    let retention = match describe_pruning(status) {
+        Some(text) => format!("none\n{text}"),
+        None => format!("{keep_daily} daily, {keep_weekly} weekly, {keep_monthly} monthly"),
+    };
     format!(
-        "Repository: {}\nSchedule:   {schedule} ({time_zone})\nRetention:  {keep_daily} daily, {keep_weekly} weekly, \
-         {keep_monthly} monthly\n{}",
+        "Repository: {}\nSchedule:   {schedule} ({time_zone})\nRetention:  {retention}\n{}",
         printable(repository),
         next_run(status)
     )
+}
+
+/// Explains who deletes old backups, if the storage is append-only.
+fn describe_pruning(status: &BackupStatus) -> Option<String> {
+    (!status.prune_command.is_empty()).then(|| {
+        format!(
+            "The storage is append-only, so mesh deletes no old backups. Run this regularly on another machine that may\n\
+             delete from the storage, while no backup is running:\n  {}",
+            printable(&status.prune_command)
+        )
+    })
 }
 
 async fn set_up(args: SetupArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
@@ -180,9 +199,13 @@ async fn back_up(check: bool, client: &Client, output: &mut Output) -> Result<()
     let id = backup_id(&run.started_at);
     if run.errors.is_empty() {
         let added = human_size(run.added);
-        return Ok(output.line(&format!(
+        output.line(&format!(
             "Saved backup {id}: the cluster's state, {volumes} and {images} ({added} of new data)."
-        ))?);
+        ))?;
+        if let Some(text) = describe_pruning(&status) {
+            output.note(&text);
+        }
+        return Ok(());
     }
     let errors: Vec<_> = run.errors.iter().map(|error| format!("\n  {}", printable(error))).collect();
     Err(CliError::Failed(format!(

@@ -1,13 +1,15 @@
 //! The `meshctl notify` commands, which set the URLs that receive notifications.
 
+use clap::builder::PossibleValuesParser;
 use clap::{Subcommand, ValueEnum};
-use mesh_api::status::{Receiver, ReceiverRequest};
+use mesh_api::status::{Receiver, ReceiverRequest, WEBHOOK_TYPES};
 use serde_json::Value;
 
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::output::list::{ListArgs, Listing, Row};
+use crate::output::text::printable;
 use crate::prompt::read_secret;
 
 const NOTIFICATIONS: &str = "/mesh/v1/notifications";
@@ -18,11 +20,15 @@ pub enum Verb {
     /// Read a URL from standard input, send a test to it, and store it
     #[command(
         after_help = "The URL is a secret, so it cannot be an argument. It is stored only if the test succeeds.\n\n\
-             Examples:\n  meshctl notify set webhook\n  meshctl notify set heartbeat < heartbeat-url.txt"
+             Examples:\n  meshctl notify set webhook\n  meshctl notify set webhook --type teams < relay-url.txt\n  \
+             meshctl notify set heartbeat < heartbeat-url.txt"
     )]
     Set {
         /// The purpose of the URL
         kind: Kind,
+        /// The service behind the webhook, for a relay or a server of your own [default: detected]
+        #[arg(long = "type", value_name = "TYPE", value_parser = PossibleValuesParser::new(WEBHOOK_TYPES))]
+        webhook_type: Option<String>,
         #[arg(hide = true)]
         url: Option<String>,
     },
@@ -50,7 +56,7 @@ pub enum Verb {
 /// The purpose of a URL.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub enum Kind {
-    /// Receives a message for the start and the end of each problem, as Slack, Discord and ntfy accept it
+    /// Receives a message for the start and the end of each problem
     Webhook,
     /// Is requested every minute, so that another service notices if the whole cluster is down
     Heartbeat,
@@ -69,32 +75,27 @@ impl Kind {
     }
 }
 
-const FIELDS: &[(&str, &str)] = &[("Kind", "KIND"), ("Host", "HOST"), ("Error", "ERROR")];
-const COLUMNS: &[&str] = &["Kind", "Host", "Error"];
+const FIELDS: &[(&str, &str)] = &[("Kind", "KIND"), ("Type", "TYPE"), ("Host", "HOST"), ("Error", "ERROR")];
+const COLUMNS: &[&str] = &["Kind", "Type", "Host", "Error"];
 
 /// Runs a `meshctl notify` command.
 pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {
     match verb {
-        Verb::Set { kind, url: Some(_) } => Err(CliError::Usage(format!(
+        Verb::Set { kind, url: Some(_), .. } => Err(CliError::Usage(format!(
             "the URL is a secret, and other users can see arguments; run `meshctl notify set {}` and paste the URL, or \
              pipe it in",
             kind.name()
         ))),
-        Verb::Set { kind, url: None } => {
-            let url = read_secret("URL: ", output)?;
-            client.http().post::<Value>(&kind.path(), &ReceiverRequest { url }).await?;
-            Ok(output.line(match kind {
-                Kind::Webhook => {
-                    "The webhook has accepted a test message, and will receive the cluster's problems."
-                }
-                Kind::Heartbeat => {
-                    "The URL has accepted a test request, and the leader will request it every minute."
-                }
-            })?)
+        Verb::Set { kind: Kind::Heartbeat, webhook_type: Some(_), .. } => {
+            Err(CliError::Usage("only a webhook has a type; remove --type".to_owned()))
         }
+        Verb::Set { kind, webhook_type, url: None } => set(kind, webhook_type, client, output).await,
         Verb::Ls { format } => {
             let all: Vec<Receiver> = client.http().get(NOTIFICATIONS).await?;
-            let rows = all.into_iter().map(|it| Row::new(FIELDS, [it.kind, it.host, it.error])).collect();
+            let rows = all
+                .into_iter()
+                .map(|it| Row::new(FIELDS, [it.kind, it.webhook_type, it.host, it.error]))
+                .collect();
             Listing { fields: FIELDS, columns: COLUMNS, rows }
                 .show(&ListArgs { format, ..ListArgs::default() }, output)
         }
@@ -107,4 +108,29 @@ pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(),
             Ok(output.line(kind.name())?)
         }
     }
+}
+
+async fn set(
+    kind: Kind,
+    webhook_type: Option<String>,
+    client: &Client,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    let url = read_secret("URL: ", output)?;
+    let request = ReceiverRequest { url, webhook_type: webhook_type.unwrap_or_default() };
+    client.http().post::<Value>(&kind.path(), &request).await?;
+    if matches!(kind, Kind::Heartbeat) {
+        return Ok(output
+            .line("The URL has accepted a test request, and the leader will request it every minute.")?);
+    }
+    output.line("The webhook has accepted a test message, and will receive the cluster's problems.")?;
+    let all: Vec<Receiver> = client.http().get(NOTIFICATIONS).await?;
+    match all.iter().find(|it| it.kind == kind.name()).map_or("", |it| &it.webhook_type) {
+        "" | "generic" => {}
+        "teams" => output.line(
+            "Its type is teams. A workflow accepts a message before it runs, so check that the test has appeared.",
+        )?,
+        name => output.line(&format!("Its type is {}.", printable(name)))?,
+    }
+    Ok(())
 }

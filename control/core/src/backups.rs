@@ -24,6 +24,7 @@ use crate::refusal::Refusal;
 use crate::store::{Change, Delta, Expect, Key, Store, Transaction, Write};
 use crate::text::{MESSAGE_MAX, sanitize_text};
 use crate::time::Timestamp;
+use crate::version::ClusterVersion;
 
 /// Number of parts into which the checks divide the repository's data. Each check reads one part.
 pub const CHECK_PARTS: u8 = 10;
@@ -39,6 +40,9 @@ const OVERDUE_AFTER: Duration = Duration::from_hours(6);
 
 /// Maximum number of errors that are stored for a run.
 const ERRORS_MAX: usize = 20;
+
+/// The cluster version that introduces [`Backups::is_append_only`].
+const APPEND_ONLY_SINCE: ClusterVersion = 5;
 
 /// The leader's next action.
 #[derive(Debug, Clone, PartialEq)]
@@ -123,12 +127,14 @@ pub fn check_writable(store: &Store) -> Result<(), Refusal> {
 }
 
 /// Builds the transaction that sets backups up or changes their settings. Another location starts without history.
+/// `is_append_only` is the result of a test of the storage, if there was one.
 ///
 /// Fails if the settings are invalid, or during a rehearsal.
 pub fn set_up(
     store: &Store,
     repository: Repository,
     settings: BackupSettings,
+    is_append_only: Option<bool>,
     now: Timestamp,
 ) -> Result<Transaction, Refusal> {
     check_writable(store)?;
@@ -144,6 +150,7 @@ pub fn set_up(
         (next.scheduled_since, next.next_run) = (now, None);
     }
     next.next_run = next.next_run.or(settings.time_after(now));
+    next.record_append_only(store, is_append_only.unwrap_or(next.is_append_only));
     Ok(put(store, Backups { repository, settings, ..next }, now))
 }
 
@@ -217,6 +224,13 @@ impl BackupSettings {
         time_after(self.labels().parsed(), at)
     }
 
+    /// Returns the number of days that the retention reaches back, which is at least 1.
+    pub fn days_kept(&self) -> u32 {
+        let weeks = u32::from(self.keep_weekly) * 7;
+        let months = u32::from(self.keep_monthly) * 31;
+        u32::from(self.keep_daily).max(weeks).max(months).max(1)
+    }
+
     /// Fails if the schedule is invalid or has no future time.
     pub fn check(&self, now: Timestamp) -> Result<(), Refusal> {
         self.labels().check_request().map_err(|it| Refusal::invalid("schedule", it.error.to_string()))?;
@@ -246,6 +260,12 @@ impl Backups {
                 }
             }
         }
+    }
+
+    /// Records whether the storage refuses deletions, unless the cluster's version cannot store that yet. Each run finds
+    /// it out again.
+    pub fn record_append_only(&mut self, store: &Store, is_append_only: bool) {
+        self.is_append_only = is_append_only && store.cluster_version() >= APPEND_ONLY_SINCE;
     }
 
     /// Records that a step of the run in progress has failed. The `reason` can contain text from a worker.

@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal};
 use std::{env, fs};
 
 use clap::Args;
+use mesh_api::backup::settings::{CA_CERTIFICATES, Passing, Refused};
 use mesh_api::backup::{RepositoryAccess, password_in};
 
 use crate::error::CliError;
@@ -14,7 +15,7 @@ use crate::prompt::read_secret;
 const REPOSITORY: &str = "RESTIC_REPOSITORY";
 const PASSWORD: &str = "RESTIC_PASSWORD";
 
-/// The flags that name the files with a repository's credentials.
+/// The flags that name the files with a repository's credentials, and restic's options.
 #[derive(Debug, Default, PartialEq, Eq, Args)]
 pub struct RepositoryFlags {
     /// Read restic's variables, such as RESTIC_PASSWORD and AWS_ACCESS_KEY_ID, from this file [default: the environment]
@@ -31,6 +32,9 @@ pub struct RepositoryFlags {
     #[arg(long, value_name = "FILE", requires = "ssh_key")]
     #[allow(clippy::doc_markdown, reason = "the comment is a help text")]
     ssh_known_hosts: Option<String>,
+    /// Set an extended option of restic, such as s3.bucket-lookup=dns
+    #[arg(short, long = "option", value_name = "KEY=VALUE")]
+    options: Vec<String>,
 }
 
 fn read_file(path: &str) -> Result<String, CliError> {
@@ -53,6 +57,39 @@ fn parse_variables(text: &str) -> Result<BTreeMap<String, String>, usize> {
         (!value.contains(|it| special.contains(it))).then(|| (name.to_owned(), value.to_owned()))
     };
     lines.map(|(line, number)| parse(line).ok_or(number)).collect()
+}
+
+/// Adds the variable `name` to `access`, or the contents of the file that it names.
+fn add_variable(
+    access: &mut RepositoryAccess,
+    name: String,
+    value: String,
+    passing: Passing,
+) -> Result<(), CliError> {
+    match passing {
+        Passing::Value => access.variables.insert(name, value),
+        Passing::File if value.is_empty() => None,
+        Passing::File if name == CA_CERTIFICATES => {
+            let files: Result<Vec<_>, _> = value.split(',').map(read_file).collect();
+            access.files.insert(name, files?.join("\n"))
+        }
+        Passing::File => access.files.insert(name, read_file(&value)?),
+    };
+    Ok(())
+}
+
+/// Adds an `option` of the form `KEY=VALUE` to `access`.
+fn add_option(access: &mut RepositoryAccess, option: &str) -> Result<(), CliError> {
+    let (name, value) = option.split_once('=').unwrap_or((option, ""));
+    let name = name.to_lowercase();
+    access
+        .check_option(&name, value)
+        .map_err(|reason| CliError::Usage(format!("cannot use the option {name}: {reason}")))?;
+    if access.options.contains_key(&name) {
+        return Err(CliError::Usage(format!("the option {name} is given twice")));
+    }
+    access.options.insert(name, value.to_owned());
+    Ok(())
 }
 
 impl RepositoryFlags {
@@ -80,12 +117,17 @@ impl RepositoryFlags {
         };
         let mut access = RepositoryAccess { location, ..RepositoryAccess::default() };
         let password = variables.remove(PASSWORD);
-        access.variables = variables.extract_if(.., |name, _| access.reads_variable(name)).collect();
-        if let Some((path, name)) = self.env_file.as_ref().zip(variables.keys().next()) {
-            return usage(format!(
-                "{path} sets {name}, which mesh does not pass to restic for this kind of repository; check that the repository \
-                 starts with its prefix, such as s3:"
-            ));
+        for (name, value) in variables {
+            match (access.passing(&name), &self.env_file) {
+                (Ok(passing), _) => add_variable(&mut access, name, value, passing)?,
+                (Err(reason), Some(path)) => return usage(format!("cannot use {name} in {path}: {reason}")),
+                // Most of the environment is meant for other programs.
+                (Err(Refused::Unrelated), None) => {}
+                (Err(reason), None) => output.note(&format!("warning: ignoring {name}: {reason}")),
+            }
+        }
+        for option in &self.options {
+            add_option(&mut access, option)?;
         }
         if let Some(key) = &self.ssh_key {
             let default = || format!("{}/.ssh/known_hosts", env::var("HOME").unwrap_or_default());
@@ -121,6 +163,20 @@ fn prompt(repeats: bool, output: &mut Output) -> Result<String, CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn all_files_of_a_private_ca_are_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = ["root", "other"].map(|name| {
+            let path = dir.path().join(name);
+            fs::write(&path, name).unwrap();
+            path.display().to_string()
+        });
+        let mut access = RepositoryAccess::default();
+        add_variable(&mut access, CA_CERTIFICATES.to_owned(), paths.join(","), Passing::File).unwrap();
+        assert_eq!(access.files[CA_CERTIFICATES], "root\nother");
+        assert!(access.variables.is_empty());
+    }
 
     #[test]
     fn env_file_means_the_same_as_in_a_shell() {

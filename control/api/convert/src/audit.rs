@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mesh_core::object::WebhookType;
 use mesh_core::secret::SecretString;
 use mesh_core::store::{AuditRecord, Key, Object, Store, Transaction, Write};
 use mesh_core::user::Users;
@@ -124,6 +125,7 @@ fn values(object: &Object) -> Value {
             fields["UnlockKey"] = json!(it.unlock_key.expose());
             fields["InternalAuthority"] = json!(it.https.as_ref().map(|keys| &keys.root));
             fields["Webhook"] = json!(it.monitoring.webhook.as_ref().map(SecretString::expose));
+            fields["WebhookType"] = json!(it.monitoring.webhook_type.map(WebhookType::name));
             fields["Heartbeat"] = json!(it.monitoring.heartbeat.as_ref().map(SecretString::expose));
             fields["ClusterVersion"] = json!(it.version);
             fields
@@ -160,6 +162,8 @@ fn values(object: &Object) -> Value {
             json!({
                 "Repository": secrets.map(SecretString::expose),
                 "Variables": repository.variables.iter().map(|(name, it)| (name, it.expose())).collect::<Vec<_>>(),
+                "Files": repository.files.iter().map(|(name, it)| (name, it.expose())).collect::<Vec<_>>(),
+                "Options": repository.options,
                 "Schedule": [&settings.schedule, &settings.time_zone],
                 "Retention": [settings.keep_daily, settings.keep_weekly, settings.keep_monthly],
                 "Rehearsal": it.original_nodes.is_some(),

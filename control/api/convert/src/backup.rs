@@ -1,29 +1,36 @@
 //! Converts the backups' settings, progress and snapshots.
 
+use std::collections::BTreeMap;
+
+use mesh_api::backup::settings::{CLIENT_CERTIFICATE, GOOGLE_KEY, Passing, Refused};
 use mesh_api::backup::{
     BackupRun, BackupSnapshot, BackupStatus, PendingRestore, RepositoryAccess, password_in,
 };
 use mesh_core::backups::{Snapshot, restore};
-use mesh_core::object::{self, Backups, PendingItem, Repository};
+use mesh_core::object::{self, BackupSettings, Backups, PendingItem, Repository};
 use mesh_core::secret::SecretString;
 use mesh_core::store::Store;
+use serde_json::Value;
 
 use crate::{ConvertError, time_text};
 
 /// Maximum total size of a repository's location and credentials, in bytes.
 const ACCESS_MAX: usize = 100 << 10;
 
+/// The start of a snapshot's host, which the cluster's ID follows.
+pub const HOST_PREFIX: &str = "mesh-";
+
 const SCHEMES: [&str; 7] = ["s3", "sftp", "b2", "azure", "gs", "swift", "rest"];
 
 /// Validates the location and the credentials of a repository. No error quotes them.
 pub fn repository(access: &RepositoryAccess) -> Result<Repository, ConvertError> {
-    let RepositoryAccess { location, password, variables, ssh_key, ssh_known_hosts } = access;
+    let RepositoryAccess { location, password, variables, files, options, ssh_key, ssh_known_hosts } = access;
     let refuse = |reason: &str| Err(ConvertError::field("Repository", reason));
     let scheme = location.split_once(':').map_or("", |(scheme, _)| scheme);
     let texts = || {
         [location, password, ssh_key, ssh_known_hosts]
             .into_iter()
-            .chain(variables.iter().flat_map(<[_; 2]>::from))
+            .chain(variables.iter().chain(files).chain(options).flat_map(<[_; 2]>::from))
     };
     let is_sftp = scheme == "sftp";
     if !SCHEMES.contains(&scheme) && !location.starts_with('/') {
@@ -39,18 +46,78 @@ pub fn repository(access: &RepositoryAccess) -> Result<Repository, ConvertError>
         return refuse("the password is empty");
     } else if texts().map(String::len).sum::<usize>() > ACCESS_MAX || texts().any(|it| it.contains('\0')) {
         return refuse(&format!("the credentials contain a null byte or are larger than {ACCESS_MAX} bytes"));
-    } else if variables.keys().any(|name| !access.reads_variable(name) || name.contains('=')) {
-        return refuse("a variable does not belong to this kind of storage");
     } else if [ssh_key, ssh_known_hosts].iter().any(|it| it.is_empty() == is_sftp) {
         return refuse("SFTP needs a private key and known hosts, and other kinds of storage accept neither");
     }
+    check_settings(access)?;
     Ok(Repository {
         location: SecretString::new(location),
         password: SecretString::new(password),
-        variables: variables.iter().map(|(name, value)| (name.clone(), SecretString::new(value))).collect(),
+        variables: secrets(variables),
+        files: secrets(files),
+        options: options.clone(),
         ssh_key: SecretString::new(ssh_key),
         ssh_known_hosts: SecretString::new(ssh_known_hosts),
     })
+}
+
+fn secrets(values: &BTreeMap<String, String>) -> BTreeMap<String, SecretString> {
+    values.iter().map(|(name, value)| (name.clone(), SecretString::new(value))).collect()
+}
+
+/// Fails if a variable, a file or an option must not reach restic.
+fn check_settings(access: &RepositoryAccess) -> Result<(), ConvertError> {
+    let refuse = |name: &str, reason: &dyn std::fmt::Display| {
+        let name = name.split('=').next().unwrap_or_default();
+        ConvertError::field("Repository", format!("cannot use {name:?}: {reason}"))
+    };
+    for name in access.variables.keys() {
+        if access.passing(name).map_err(|reason| refuse(name, &reason))? == Passing::File {
+            return Err(refuse(
+                name,
+                &"meshd reads no path from a client; send the file's contents in Files",
+            ));
+        }
+    }
+    for (name, contents) in &access.files {
+        if access.passing(name) != Ok(Passing::File) {
+            return Err(refuse(name, &Refused::Unrelated));
+        }
+        check_file(name, contents).map_err(|reason| refuse(name, &reason))?;
+    }
+    for (name, value) in &access.options {
+        access.check_option(name, value).map_err(|reason| refuse(name, &reason))?;
+    }
+    Ok(())
+}
+
+/// Fails with the reason if `contents` are not the kind of file that the variable `name` stands for.
+fn check_file(name: &str, contents: &str) -> Result<(), &'static str> {
+    if name == GOOGLE_KEY {
+        // Google's other types of credentials name files and programs that supply a token.
+        let key: Value = serde_json::from_str(contents).unwrap_or_default();
+        return match key["type"].as_str() {
+            Some("service_account" | "authorized_user") => Ok(()),
+            _ => Err("the file must be a JSON key of the type service_account or authorized_user"),
+        };
+    }
+    if !contents.contains("-----BEGIN CERTIFICATE-----") {
+        return Err("the file has no certificate in PEM format");
+    }
+    if name == CLIENT_CERTIFICATE && !contents.contains("PRIVATE KEY-----") {
+        return Err("the file must have the certificate and its private key in PEM format");
+    }
+    Ok(())
+}
+
+/// Returns the command with which another machine deletes the cluster's old backups from append-only storage.
+///
+/// All snapshots of a backup have the same time and host, so this policy deletes a backup completely or not at all.
+/// Unlike `--keep-daily`, it also gives an intruder's snapshots no way to displace recent backups.
+pub fn prune_command(store: &Store, settings: &BackupSettings) -> String {
+    let cluster = store.cluster().map(|it| it.id.to_string()).unwrap_or_default();
+    let days = settings.days_kept();
+    format!("restic forget --host {HOST_PREFIX}{cluster} --group-by host --keep-within {days}d --prune")
 }
 
 /// Returns the repository's location without any password.
@@ -71,6 +138,7 @@ pub fn status(store: &Store, backups: &Backups) -> BackupStatus {
         keep_daily: settings.keep_daily,
         keep_weekly: settings.keep_weekly,
         keep_monthly: settings.keep_monthly,
+        prune_command: if backups.is_append_only { prune_command(store, settings) } else { String::new() },
         next_run: next_run.map(time_text).unwrap_or_default(),
         running: backups.running.as_ref().map(run),
         last_run: backups.last_run.as_ref().map(run),
@@ -151,6 +219,26 @@ mod tests {
         ] {
             let error = repository(&access(location, variable)).unwrap_err().to_string();
             assert!(!error.contains("hunter2"), "{error}");
+        }
+    }
+
+    #[test]
+    fn daemon_takes_contents_of_files_and_never_paths() {
+        let error = repository(&access("gs:a:/", GOOGLE_KEY)).unwrap_err().to_string();
+        assert!(error.contains("reads no path"), "{error}");
+        let with_file = |name: &str, contents: &str| {
+            let files = [(name.to_owned(), contents.to_owned())].into();
+            repository(&RepositoryAccess { files, ..access("gs:a:/", "GOOGLE_PROJECT_ID") })
+        };
+        let key = r#"{"type": "service_account"}"#;
+        assert_eq!(with_file(GOOGLE_KEY, key).unwrap().files[GOOGLE_KEY].expose(), key);
+        for (name, contents) in [
+            (GOOGLE_KEY, r#"{"type": "external_account", "credential_source": {"file": "/hunter2"}}"#),
+            ("RESTIC_CACERT", "hunter2"),
+            (CLIENT_CERTIFICATE, "-----BEGIN CERTIFICATE-----hunter2"),
+            ("../passwd", "-----BEGIN CERTIFICATE-----hunter2"),
+        ] {
+            assert!(!with_file(name, contents).unwrap_err().to_string().contains("hunter2"), "{name}");
         }
     }
 

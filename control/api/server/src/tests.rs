@@ -20,6 +20,7 @@ mod images;
 mod invalid_requests;
 mod lines;
 mod metrics;
+mod notifications;
 mod prune;
 mod service_logs;
 mod services;

@@ -1,5 +1,7 @@
 //! Backups to a restic repository. All times are in RFC 3339 format, and are empty if they do not apply.
 
+pub mod settings;
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -14,8 +16,13 @@ pub struct RepositoryAccess {
     pub location: String,
     /// The password with which restic encrypts the repository.
     pub password: String,
-    /// The environment variables from which restic reads the storage's credentials, such as `AWS_ACCESS_KEY_ID`.
+    /// restic's environment variables, such as `AWS_ACCESS_KEY_ID`. None may name a path or select a program.
     pub variables: BTreeMap<String, String>,
+    /// The contents of the files for `RESTIC_CACERT`, `RESTIC_TLS_CLIENT_CERT` and `GOOGLE_APPLICATION_CREDENTIALS`, by
+    /// the name of the variable.
+    pub files: BTreeMap<String, String>,
+    /// restic's extended options, such as `s3.bucket-lookup`, and their values.
+    pub options: BTreeMap<String, String>,
     /// The private key for SFTP, without a passphrase.
     #[serde(rename = "SSHKey")]
     pub ssh_key: String,
@@ -58,6 +65,8 @@ pub struct BackupStatus {
     pub keep_weekly: u16,
     /// Number of months whose last backup is kept.
     pub keep_monthly: u16,
+    /// The command with which another machine must delete old backups, if the storage is append-only. Otherwise empty.
+    pub prune_command: String,
     /// The time of the next scheduled or repeated run.
     pub next_run: String,
     /// The `BackupRun` in progress, or null.
@@ -152,22 +161,6 @@ pub struct ClusterRestored {
     pub pending: Vec<PendingRestore>,
     /// The names of the volumes that had data, and that a rehearsal does not fetch.
     pub omitted: Vec<String>,
-}
-
-impl RepositoryAccess {
-    /// Returns whether the kind of storage in the location reads its credentials from the variable `name`.
-    pub fn reads_variable(&self, name: &str) -> bool {
-        let prefixes: &[&str] = match self.location.split_once(':').map_or("", |(scheme, _)| scheme) {
-            "s3" => &["AWS_"],
-            "b2" => &["B2_"],
-            "azure" => &["AZURE_"],
-            "gs" => &["GOOGLE_"],
-            "swift" => &["OS_", "ST_"],
-            "rest" => &["RESTIC_REST_"],
-            _ => &[],
-        };
-        prefixes.iter().any(|prefix| name.starts_with(prefix))
-    }
 }
 
 /// Returns the password in a repository's `location`, such as `rest:https://user:password@host`.

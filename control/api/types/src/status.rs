@@ -185,6 +185,9 @@ pub struct Receiver {
     pub kind: String,
     /// The URL's host.
     pub host: String,
+    /// The type of a webhook, as in a `ReceiverRequest`. Empty for the heartbeat.
+    #[serde(rename = "Type")]
+    pub webhook_type: String,
     /// The reason why the last request to the URL has failed, or an empty string.
     pub error: String,
 }
@@ -196,7 +199,15 @@ pub struct ReceiverRequest {
     /// An `http` or `https` URL.
     #[serde(rename = "URL")]
     pub url: String,
+    /// The type of a webhook, which selects the body of the messages: `generic`, `text`, `slack`, `discord`, `ntfy`,
+    /// `google-chat`, `gotify`, `teams` or `telegram`. If it is empty, the URL and the test determine the type.
+    #[serde(rename = "Type")]
+    pub webhook_type: String,
 }
+
+/// The names of the types of webhooks.
+pub const WEBHOOK_TYPES: [&str; 9] =
+    ["generic", "text", "slack", "discord", "ntfy", "google-chat", "gotify", "teams", "telegram"];
 
 impl Status {
     /// Returns the number of problems that are more than advice.

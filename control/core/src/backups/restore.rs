@@ -14,13 +14,15 @@ use super::{Snapshot, Step, captures, check_not_restoring, configured, image_ref
 use crate::id::{Entropy, NodeId, VolumeId};
 use crate::label::{self, Labels};
 use crate::object::{
-    Backups, Item, Node, NodeState, OriginalNode, PendingItem, Repository, Service, Stamp, Task, Volume,
+    Backups, Cluster, Item, Node, NodeState, OriginalNode, PendingItem, Repository, Service, Stamp, Task,
+    Volume,
 };
 use crate::refusal::Refusal;
 use crate::spec::{Availability, Role};
 use crate::store::{Change, Delta, Store, Transaction, VolumeObstacle, Write};
 use crate::text::{MESSAGE_MAX, sanitize_text};
 use crate::time::Timestamp;
+use crate::version::NeedsUpgrade;
 
 /// Time after which the restore of an image is repeated. That of a volume is not, because it may have filled the disk.
 const IMAGE_RETRY_DELAY: Duration = Duration::from_mins(1);
@@ -45,6 +47,27 @@ pub struct Rehearsal {
     pub availability: Availability,
     /// The port on which the original's workers are assumed to listen.
     pub worker_port: u16,
+}
+
+/// Raises the cluster version of the state in `store`, if it is too old to hold the settings of `repository`. Fails
+/// instead if the old nodes stay, because they may not support the newer version.
+pub fn raise_version(repository: &Repository, store: &mut Store, keeps_nodes: bool) -> Result<(), Refusal> {
+    let Err(NeedsUpgrade { required, cluster }) =
+        NeedsUpgrade::check(&mesh_encoding::encode(repository), store.cluster_version())
+    else {
+        return Ok(());
+    };
+    if keeps_nodes {
+        let reason = format!(
+            "the backup has cluster version {cluster}, but the repository's files and options need version {required}, \
+             which the surviving nodes may not support; restore without them, or with the meshd that wrote the backup"
+        );
+        return Err(Refusal::BackupConflict { reason });
+    }
+    let old = store.cluster().cloned();
+    let new = old.as_deref().map(|it| Cluster { version: required, ..it.clone() }.into());
+    store.apply_change(Change::Cluster(Delta { old, new }));
+    Ok(())
 }
 
 /// Returns the state of a backup with the items that the restored cluster must fetch. Also returns the volumes with data

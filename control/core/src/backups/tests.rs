@@ -24,7 +24,9 @@ fn repository(location: &str) -> Repository {
 fn cluster() -> VirtualCluster {
     let mut cluster = VirtualCluster::new(3, 1);
     cluster
-        .commit(&set_up(&cluster.store, repository("/a"), BackupSettings::default(), cluster.now).unwrap())
+        .commit(
+            &set_up(&cluster.store, repository("/a"), BackupSettings::default(), None, cluster.now).unwrap(),
+        )
         .unwrap();
     cluster
 }
@@ -132,7 +134,7 @@ fn setup_rejects_bad_schedules_and_forgets_another_repository() {
         let settings =
             BackupSettings { schedule: schedule.into(), time_zone: time_zone.into(), ..Default::default() };
         assert!(
-            set_up(&cluster.store, repository("/a"), settings, cluster.now).is_err(),
+            set_up(&cluster.store, repository("/a"), settings, None, cluster.now).is_err(),
             "{schedule} {time_zone}"
         );
     }
@@ -140,7 +142,7 @@ fn setup_rejects_bad_schedules_and_forgets_another_repository() {
     for (location, saved) in [("/a", 1), ("/b", 0)] {
         let settings = BackupSettings { keep_daily: 3, ..Default::default() };
         cluster
-            .commit(&set_up(&cluster.store, repository(location), settings, cluster.now).unwrap())
+            .commit(&set_up(&cluster.store, repository(location), settings, None, cluster.now).unwrap())
             .unwrap();
         assert_eq!(stored(&cluster).saved.len(), saved);
     }
@@ -471,4 +473,34 @@ fn service_is_awaited_only_after_its_last_lost_volume_is_restored() {
         cluster.run_for(MINUTE);
         assert_eq!(cluster.running_on(new).is_empty(), is_blocked, "{name}");
     }
+}
+
+/// Returns the store of a cluster with backups whose upgrade from the first release has not been finalized.
+fn store_of_first_version() -> Store {
+    let mut store = cluster().store;
+    let old = store.cluster().map(|it| crate::object::Cluster::clone(it)).unwrap();
+    let new = crate::object::Cluster { version: crate::version::FIRST_VERSION, ..old.clone() };
+    store.apply_change(Change::Cluster(Delta { old: Some(old.into()), new: Some(new.into()) }));
+    store
+}
+
+#[test]
+fn append_only_is_stored_only_after_the_upgrade() {
+    let mut backups = Backups::default();
+    backups.record_append_only(&store_of_first_version(), true);
+    assert_eq!(backups, Backups::default());
+    backups.record_append_only(&cluster().store, true);
+    assert!(backups.is_append_only);
+}
+
+#[test]
+fn old_backup_is_rehearsed_with_a_private_ca() {
+    let mut store = store_of_first_version();
+    restore::raise_version(&repository("/a"), &mut store, true).unwrap();
+    let files = [("RESTIC_CACERT".to_owned(), SecretString::new("pem"))].into();
+    let with_ca = Repository { files, ..repository("/a") };
+    assert!(restore::raise_version(&with_ca, &mut store, true).is_err());
+    assert_eq!(store.cluster_version(), 4);
+    restore::raise_version(&with_ca, &mut store, false).unwrap();
+    assert_eq!(store.cluster_version(), 5);
 }

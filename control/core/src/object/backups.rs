@@ -55,6 +55,9 @@ pub struct Backups {
     /// The nodes of the original cluster, while this cluster is a rehearsal of its restore.
     #[n(14)]
     pub original_nodes: Option<Vec<OriginalNode>>,
+    /// Whether the storage has refused the last attempt to delete a snapshot.
+    #[cbor(n(15), tag(60005), skip_if = "mesh_encoding::is_default")]
+    pub is_append_only: bool,
 }
 
 /// The location of a restic repository, and everything that is needed to open it.
@@ -65,7 +68,7 @@ pub struct Repository {
     pub location: SecretString,
     #[n(1)]
     pub password: SecretString,
-    /// The environment variables with the storage's credentials.
+    /// The environment variables with the storage's credentials and restic's settings.
     #[n(2)]
     pub variables: BTreeMap<String, SecretString>,
     /// The private key for SFTP, or an empty string.
@@ -74,6 +77,12 @@ pub struct Repository {
     /// The contents of ssh's file `known_hosts`, or an empty string.
     #[n(4)]
     pub ssh_known_hosts: SecretString,
+    /// The contents of the files that restic needs, by the name of the variable that would hold the file's path.
+    #[cbor(n(5), tag(60005), skip_if = "mesh_encoding::is_default")]
+    pub files: BTreeMap<String, SecretString>,
+    /// restic's extended options, such as `s3.bucket-lookup`, and their values.
+    #[cbor(n(6), tag(60005), skip_if = "mesh_encoding::is_default")]
+    pub options: BTreeMap<String, String>,
 }
 
 /// The schedule and the retention of the backups.

@@ -17,6 +17,64 @@ pub struct Monitoring {
     /// The open incidents, and those whose end has yet to be reported, oldest first.
     #[n(2)]
     pub incidents: Vec<Incident>,
+    /// The type of the webhook, unless its URL's host implies that type.
+    #[cbor(n(3), tag(60005))]
+    pub webhook_type: Option<WebhookType>,
+}
+
+/// The kind of service behind a webhook, which determines the body of a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum WebhookType {
+    /// A receiver that takes the field `text` or `content`, and ignores unknown fields.
+    #[n(0)]
+    Generic,
+    /// A receiver that takes only the field `text`.
+    #[n(1)]
+    Text,
+    #[n(2)]
+    Slack,
+    #[n(3)]
+    Discord,
+    #[n(4)]
+    Ntfy,
+    #[n(5)]
+    GoogleChat,
+    #[n(6)]
+    Gotify,
+    #[n(7)]
+    Teams,
+    #[n(8)]
+    Telegram,
+}
+
+impl WebhookType {
+    pub const ALL: [Self; 9] = [
+        Self::Generic,
+        Self::Text,
+        Self::Slack,
+        Self::Discord,
+        Self::Ntfy,
+        Self::GoogleChat,
+        Self::Gotify,
+        Self::Teams,
+        Self::Telegram,
+    ];
+
+    /// Returns the name in the API and on the command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Generic => "generic",
+            Self::Text => "text",
+            Self::Slack => "slack",
+            Self::Discord => "discord",
+            Self::Ntfy => "ntfy",
+            Self::GoogleChat => "google-chat",
+            Self::Gotify => "gotify",
+            Self::Teams => "teams",
+            Self::Telegram => "telegram",
+        }
+    }
 }
 
 /// A problem that has lasted long enough to be reported.

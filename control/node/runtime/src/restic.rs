@@ -36,6 +36,13 @@ const HOME: &str = "/dev/shm";
 const SSH_KEY: (&str, &str) = ("MESH_SSH_KEY", "key");
 const SSH_KNOWN_HOSTS: (&str, &str) = ("MESH_SSH_KNOWN_HOSTS", "known_hosts");
 
+/// The start of the variables that pass the repository's files to the helper. The rest of such a name is the file's name.
+const FILE_PREFIX: &str = "MESH_FILE_";
+
+/// The flags that replace the variables for files, which restic knows only from version 0.16 on.
+const FILE_FLAGS: [(&str, &str); 2] =
+    [("RESTIC_CACERT", "--cacert"), ("RESTIC_TLS_CLIENT_CERT", "--tls-client-cert")];
+
 const SSH_CONFIG: &str = "BatchMode yes\nStrictHostKeyChecking yes\nIdentityFile ~/.ssh/key\nConnectTimeout 30\n\
     ServerAliveInterval 15\nServerAliveCountMax 4\n";
 
@@ -68,6 +75,15 @@ pub fn command(repository: &Repository, hostname: &str, cgroup_prefix: &str) -> 
     command.arg0("meshd").args(["restic", hostname, cgroup_prefix]).env_clear();
     command.envs(INHERITED.iter().filter_map(|name| Some((name, env::var_os(name)?))));
     command.envs(repository.variables.iter().map(|(name, value)| (name, value.expose())));
+    for (name, contents) in &repository.files {
+        let path = Path::new(HOME).join(name);
+        command.env(format!("{FILE_PREFIX}{name}"), contents.expose());
+        match FILE_FLAGS.iter().find(|(variable, _)| variable == name) {
+            Some((_, flag)) => command.arg(flag).arg(path),
+            None => command.env(name, path),
+        };
+    }
+    command.args(repository.options.iter().map(|(name, value)| format!("--option={name}={value}")));
     command.envs([
         ("RESTIC_REPOSITORY", repository.location.expose()),
         ("RESTIC_PASSWORD", repository.password.expose()),
@@ -89,7 +105,8 @@ pub(crate) fn main(mut args: impl Iterator<Item = OsString>) -> ExitCode {
         (None, _) => "it is not installed".into(),
         (_, Err(error)) => error,
         (Some(program), Ok(())) => {
-            Command::new(program).args(args).env_remove(SSH_KEY.0).env_remove(SSH_KNOWN_HOSTS.0).exec().into()
+            let others = env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"MESH_"));
+            Command::new(program).args(args).env_clear().envs(others).exec().into()
         }
     };
     eprintln!("cannot start restic: {error}");
@@ -126,6 +143,11 @@ fn confine(hostname: OsString, cgroup_prefix: &str) -> Result<(), Box<dyn Error>
     write(&ssh.join("config"), SSH_CONFIG)?;
     for (variable, file) in [SSH_KEY, SSH_KNOWN_HOSTS] {
         write(&ssh.join(file), &format!("{}\n", env::var(variable).unwrap_or_default().trim_end()))?;
+    }
+    for (variable, contents) in env::vars_os() {
+        if let Some(name) = variable.to_str().and_then(|it| it.strip_prefix(FILE_PREFIX)) {
+            write(&Path::new(HOME).join(name), &contents.to_string_lossy())?;
+        }
     }
 
     let (uid, gid) = (Uid::from_raw(USER), Gid::from_raw(USER));

@@ -23,7 +23,7 @@ fn missing_backup_is_advice_and_failed_backup_is_a_warning() {
     start(&mut cluster, database("n2"));
     assert_eq!(listed(&cluster), [NO_BACKUP]);
     let set_up =
-        backups::set_up(&cluster.store, Repository::default(), BackupSettings::default(), cluster.now);
+        backups::set_up(&cluster.store, Repository::default(), BackupSettings::default(), None, cluster.now);
     cluster.commit(&set_up.unwrap()).unwrap();
     run(&mut cluster, |it| it.record_error("cannot save volume data", "disk full"));
     assert_eq!(listed(&cluster), ["warning cluster backup", NO_BACKUP]);
@@ -62,7 +62,7 @@ fn missing_backup_is_advice_and_failed_backup_is_a_warning() {
 fn error_of_restic_is_only_in_the_detail() {
     let mut cluster = VirtualCluster::new(1, 1);
     let set_up =
-        backups::set_up(&cluster.store, Repository::default(), BackupSettings::default(), cluster.now);
+        backups::set_up(&cluster.store, Repository::default(), BackupSettings::default(), None, cluster.now);
     cluster.commit(&set_up.unwrap()).unwrap();
     let (now, error) = (cluster.now, "cannot reach https://hunter2.example.com");
     run(&mut cluster, |it| {

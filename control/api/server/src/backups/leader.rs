@@ -1,6 +1,7 @@
 //! The leader's loop, which performs the runs and fetches the items of a cluster restore.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::body::Bytes;
@@ -72,7 +73,8 @@ async fn step(api: &BackupApi) -> Result<(), ApiError> {
     let restic = api.restic(&backups.repository);
     match (step, &backups.running) {
         (Step::Run(_), Some(run)) => {
-            let runner = Runner { api, restic, run: run.clone() };
+            let runner =
+                Runner { api, restic, run: run.clone(), is_append_only: backups.is_append_only.into() };
             while_leader(api, |backups| runner.is_current(backups), Box::pin(runner.perform())).await
         }
         (Step::Restore(pending, node), _) => {
@@ -147,6 +149,8 @@ struct Runner<'a> {
     api: &'a BackupApi,
     restic: Restic,
     run: BackupRun,
+    /// Whether the storage has refused the last attempt to delete a snapshot.
+    is_append_only: AtomicBool,
 }
 
 impl Runner<'_> {
@@ -155,11 +159,16 @@ impl Runner<'_> {
         backups.running.as_ref().map(identity) == Some(identity(&self.run))
     }
 
+    fn is_append_only(&self) -> bool {
+        self.is_append_only.load(Ordering::Relaxed)
+    }
+
     /// Changes the stored progress, unless the run has been ended.
     async fn record(&self, change: impl Fn(&mut Backups) + Sync) -> Result<(), ApiError> {
         commit(self.api.docker.cluster.manager()?.as_ref(), |store, _| {
             let mut next = backups::configured(store)?.clone();
             if self.is_current(&next) {
+                next.record_append_only(store, self.is_append_only());
                 change(&mut next);
             }
             Ok(((), backups::put(store, next, now())))
@@ -193,7 +202,10 @@ impl Runner<'_> {
         let save = async {
             let late = |_| conflict(format!("it took more than {} hours", ITEM_TIMEOUT.as_secs() / 3600));
             let written = timeout(ITEM_TIMEOUT, write).await.map_err(late)??;
-            self.restic.complete(&written, is_partial_run).await?;
+            for snapshot in written.iter().filter(|it| !it.is_complete) {
+                let is_append_only = self.restic.complete(snapshot, is_partial_run).await?;
+                self.is_append_only.store(is_append_only, Ordering::Relaxed);
+            }
             self.restic.verify(items, self.run.started_at).await?;
             Ok::<u64, ApiError>(written.iter().map(|it| it.data_added).sum())
         };
@@ -294,8 +306,13 @@ impl Runner<'_> {
         let is_partial_run = progress.running.as_ref().is_none_or(|run| !run.errors.is_empty());
         let write = async {
             let snapshot = blocking(move || Ok(backups::state_to_save(store, progress))).await?;
-            let data = stream::iter([Ok(snapshot.into())]);
-            Ok(vec![self.restic.write(&Item::State, self.run.started_at, data).await?])
+            let at = self.run.started_at;
+            let written = if self.is_append_only() {
+                self.restic.write_complete_state(snapshot.into(), at, is_partial_run).await?
+            } else {
+                self.restic.write(&Item::State, at, stream::iter([Ok(snapshot.into())])).await?
+            };
+            Ok(vec![written])
         };
         self.save(&[Item::State], is_partial_run, write).await.map(drop)
     }
@@ -317,7 +334,8 @@ impl Runner<'_> {
         Ok(vec![self.restic.write(item, self.run.started_at, data).await?])
     }
 
-    /// Checks the repository if that is due. Deletes old backups unless the check has failed.
+    /// Checks the repository if that is due. Deletes old backups unless the check has failed or the storage is
+    /// append-only.
     async fn maintain(&self) -> Result<(), ApiError> {
         let store = self.api.store().await?;
         let backups = backups::configured(&store)?;
@@ -330,6 +348,9 @@ impl Runner<'_> {
                     .record_error("the check of the repository has not passed", &error.to_string())
                     .await;
             }
+        }
+        if self.is_append_only() {
+            return Ok(());
         }
         let delete = async {
             let outdated = self.restic.outdated(&backups.settings).await?;

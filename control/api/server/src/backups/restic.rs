@@ -1,40 +1,38 @@
 //! The restic commands, and the layout of a repository. Versions from 0.14 on are supported.
 //!
 //! Each item is a snapshot with one file, and the snapshot's host names the cluster. restic saves a truncated input like
-//! any other, so a snapshot counts only once a second command has given it the tag [`COMPLETE`].
+//! any other, so a snapshot counts only once a second command has given it the tag [`COMPLETE`]. That command
+//! saves a tagged copy, and then deletes the original unless the storage is append-only.
+
+mod errors;
+mod process;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::process::Stdio;
 use std::time::Duration;
 
 use axum::body::Bytes;
-use axum::http::StatusCode;
-use futures_util::future::FusedFuture;
-use futures_util::{FutureExt, Stream, StreamExt};
-use mesh_api::backup::password_in;
+use futures_util::{FutureExt, Stream, StreamExt, stream};
+use mesh_convert::backup::HOST_PREFIX;
 use mesh_core::backups::{CHECK_PARTS, Snapshot};
 use mesh_core::object::{BackupSettings, Item, Repository, Volume};
 use mesh_core::time::Timestamp;
 use mesh_runtime::images::transfer::Sender;
 use serde::Deserialize;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::process::{ChildStderr, ChildStdin, ChildStdout};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::process::{ChildStdin, ChildStdout};
+use tokio::time::{Instant, sleep};
 
-use crate::error::ApiError;
+pub use self::errors::ResticError;
+use self::process::{read_output, within};
 
 const COMPLETE: &str = "complete";
 /// The tag of a state whose run has not saved everything else.
 const PARTIAL_RUN: &str = "partial-run";
 const IMAGE_TAG: &str = "image=";
-const HOST_PREFIX: &str = "mesh-";
-/// The start of the lines that restic relays from ssh.
-const SSH_PREFIX: &str = "subprocess ssh: ";
-const NO_BUCKET: &str = "bucket does not exist";
-/// Errors of S3 that newer versions of restic retry for 15 minutes.
-const PERMANENT: [&str; 4] = [NO_BUCKET, "Access Denied", "Access Key Id", "access key ID"];
 const STATE_FILE: &str = "cluster.state";
+/// The file in the snapshot with which the setup tests deletions.
+const PROBE_FILE: &str = "deletion-test";
 
 /// Time limit of a command for which a user waits. Newer versions of restic retry a request for 15 minutes.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(90);
@@ -45,39 +43,6 @@ const MAINTENANCE_TIMEOUT: Duration = Duration::from_hours(12);
 /// Time for which a command waits for another client's lock, and the time between its attempts.
 const LOCK_WAIT: Duration = Duration::from_mins(5);
 const LOCK_RETRY: Duration = Duration::from_secs(5);
-/// Maximum size of a command's output in bytes. It allows for about 100,000 snapshots.
-const OUTPUT_MAX: u64 = 128 << 20;
-/// Maximum number of lines from restic in an error, and their maximum length in bytes.
-const ERROR_LINES: usize = 3;
-const ERROR_LINE_MAX: u64 = 4096;
-
-/// The reason why a command has failed. No message contains a credential.
-#[derive(Debug, thiserror::Error)]
-pub enum ResticError {
-    #[error("the password of the repository is wrong")]
-    WrongPassword,
-    #[error("cannot open the repository: {0}")]
-    Unopened(String),
-    #[error("the repository is locked by another client: {0}")]
-    Locked(String),
-    #[error("restic has failed: {0}")]
-    Failed(String),
-    /// The data to save has not arrived completely.
-    #[error("{0}")]
-    Input(String),
-}
-
-impl From<ResticError> for ApiError {
-    fn from(error: ResticError) -> Self {
-        Self::Refused { status: StatusCode::BAD_GATEWAY, message: error.to_string() }
-    }
-}
-
-impl From<io::Error> for ResticError {
-    fn from(error: io::Error) -> Self {
-        Self::Failed(error.to_string())
-    }
-}
 
 /// A repository, as one cluster uses it.
 #[derive(Clone)]
@@ -87,12 +52,15 @@ pub struct Restic {
     pub cgroup_parent: String,
 }
 
-/// A snapshot that has been written, and does not count yet.
+/// A snapshot that has been written.
 #[derive(Debug, Deserialize)]
 pub struct Written {
     snapshot_id: String,
     /// Size of the new data in bytes, before compression.
     pub data_added: u64,
+    /// Whether the snapshot counts without [`Restic::complete`].
+    #[serde(skip)]
+    pub is_complete: bool,
 }
 
 /// An entry in the output of `restic snapshots --json`.
@@ -111,9 +79,9 @@ impl Listed {
         self.tags.iter().flatten().any(|it| it == tag)
     }
 
-    /// Returns the snapshot if mesh has written it completely.
+    /// Returns the snapshot if mesh has written it, whether completely or not.
     fn parse(&self) -> Option<Snapshot> {
-        let file = self.paths.as_ref()?.first()?.strip_prefix('/').filter(|_| self.has_tag(COMPLETE))?;
+        let file = self.paths.as_ref()?.first()?.strip_prefix('/')?;
         let image = self.tags.iter().flatten().find_map(|tag| tag.strip_prefix(IMAGE_TAG));
         let item = match (image, file.strip_prefix("volume-").and_then(|it| it.strip_suffix(".tar"))) {
             (Some(reference), _) => Item::Image(reference.to_owned()),
@@ -127,7 +95,7 @@ impl Listed {
         let at = Timestamp(self.time.parse::<jiff::Timestamp>().ok()?.as_nanosecond().try_into().ok()?);
         let cluster =
             self.hostname.strip_prefix(HOST_PREFIX).filter(|_| file == file_name(&item))?.to_owned();
-        let ends_complete_run = item == Item::State && !self.has_tag(PARTIAL_RUN);
+        let ends_complete_run = item == Item::State && self.has_tag(COMPLETE) && !self.has_tag(PARTIAL_RUN);
         Some(Snapshot { id: self.id.clone(), cluster, at, item, ends_complete_run })
     }
 }
@@ -140,139 +108,36 @@ fn file_name(item: &Item) -> String {
     }
 }
 
-/// Reads restic's standard error into `lines`. Keeps the first lines and the last one, without stack traces. Returns `true`
-/// as soon as an error appears that restic would retry in vain.
-async fn read_errors(stderr: ChildStderr, lines: &mut Vec<String>) -> bool {
-    #[derive(Deserialize)]
-    struct ExitError {
-        message: String,
-    }
-    let (mut stderr, mut bytes) = (BufReader::new(stderr), Vec::new());
-    while (&mut stderr)
-        .take(ERROR_LINE_MAX)
-        .read_until(b'\n', &mut bytes)
-        .await
-        .is_ok_and(|length| length > 0)
-    {
-        let text = serde_json::from_slice(&bytes)
-            .map_or_else(|_| String::from_utf8_lossy(&bytes).into(), |it: ExitError| it.message);
-        bytes.clear();
-        let noise = ["\t", "github.com/", "golang.org/", "main.", "runtime.", "Is there a repository"];
-        for line in
-            text.lines().filter(|line| !line.is_empty() && !noise.iter().any(|it| line.starts_with(it)))
-        {
-            // Only the cause of a retry is of interest.
-            let cause =
-                line.split_once("returned error, retrying after ").and_then(|it| it.1.split_once(": "));
-            let line = cause.map_or(line, |it| it.1).trim_start_matches("Fatal: ").to_owned();
-            // ssh states its reason in its last line.
-            if line.starts_with(SSH_PREFIX) {
-                lines.retain(|it| !it.starts_with(SSH_PREFIX));
-            }
-            if !lines.contains(&line) {
-                lines.truncate(ERROR_LINES - 1);
-                lines.push(line);
-            }
-        }
-        if text.contains("retrying after") && PERMANENT.iter().any(|it| text.contains(it)) {
-            return true;
-        }
-    }
-    false
+/// Returns one snapshot for each item that mesh has written completely, oldest first.
+///
+/// Append-only storage keeps the untagged original next to a tagged snapshot, and another machine's `restic forget` may
+/// delete either. So the original counts too, if the state shows that its run has saved everything.
+fn counted(listed: &[Listed]) -> Vec<Snapshot> {
+    let mut all: Vec<_> = listed.iter().filter_map(|it| Some((it.parse()?, it.has_tag(COMPLETE)))).collect();
+    let ends = all.iter().filter(|(it, _)| it.ends_complete_run);
+    let runs: BTreeSet<_> = ends.map(|(it, _)| (it.cluster.clone(), it.at)).collect();
+    all.retain(|(it, is_tagged)| *is_tagged || runs.contains(&(it.cluster.clone(), it.at)));
+    all.sort_by_cached_key(|(it, is_tagged)| (it.at, it.item.clone(), it.cluster.clone(), !is_tagged));
+    all.dedup_by_key(|(it, _)| (it.at, it.item.clone(), it.cluster.clone()));
+    all.into_iter().map(|(it, _)| it).collect()
 }
 
-async fn read_output(stdout: ChildStdout) -> io::Result<Vec<u8>> {
-    let mut output = Vec::new();
-    stdout.take(OUTPUT_MAX).read_to_end(&mut output).await.map(|_| output)
+/// Returns the tags of a complete snapshot. `is_partial_run` marks a state whose run has not saved everything else.
+fn complete_tags(is_partial_run: bool) -> String {
+    if is_partial_run { format!("{COMPLETE},{PARTIAL_RUN}") } else { COMPLETE.to_owned() }
 }
 
-async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let late = |_| {
-        io::Error::new(io::ErrorKind::TimedOut, format!("it has made no progress for {} s", limit.as_secs()))
-    };
-    timeout(limit, work).await.map_err(late)?
+/// Returns whether `outcome` failed because the storage is append-only. Passes other errors on.
+fn is_refused_deletion(outcome: Result<(), ResticError>) -> Result<bool, ResticError> {
+    match outcome {
+        Err(ResticError::AppendOnly(_)) => Ok(true),
+        outcome => outcome.map(|()| false),
+    }
 }
 
 impl Restic {
     fn host(&self) -> String {
         format!("{HOST_PREFIX}{}", self.cluster)
-    }
-
-    /// Runs restic while `talk` uses its standard input and output. Kills restic if `talk` fails, or if the future is dropped.
-    async fn run<T>(
-        &self,
-        args: &[&str],
-        talk: impl AsyncFnOnce(ChildStdin, ChildStdout) -> io::Result<T>,
-    ) -> Result<T, ResticError> {
-        let mut command = mesh_runtime::restic::command(&self.repository, &self.host(), &self.cgroup_parent);
-        command.arg("--no-cache").args(args).kill_on_drop(true);
-        let mut child =
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-        let (Some(stdin), Some(stdout), Some(stderr)) =
-            (child.stdin.take(), child.stdout.take(), child.stderr.take())
-        else {
-            return Err(ResticError::Failed("it has no standard streams".to_owned()));
-        };
-        let mut lines = Vec::new();
-        let outcome = {
-            let finish = async {
-                let talked = talk(stdin, stdout).await;
-                if talked.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::BrokenPipe) {
-                    return talked.map_err(Some);
-                }
-                match within(QUERY_TIMEOUT, child.wait()).await.map_err(Some)? {
-                    status if status.success() => talked.map_err(Some),
-                    status => Err(status
-                        .code()
-                        .is_none()
-                        .then(|| io::Error::other(format!("it was ended by {status}")))),
-                }
-            };
-            let mut errors = std::pin::pin!(read_errors(stderr, &mut lines).fuse());
-            let outcome = tokio::select! {
-                outcome = finish => outcome,
-                true = errors.as_mut() => Err(None),
-            };
-            drop(child.start_kill());
-            // A child of restic may keep the pipe open.
-            if !errors.is_terminated() {
-                drop(timeout(Duration::from_secs(1), errors).await);
-            }
-            outcome
-        };
-        outcome
-            .map_err(|cause| self.classify(cause.map(|it| it.to_string()).into_iter().chain(lines).collect()))
-    }
-
-    fn classify(&self, mut lines: Vec<String>) -> ResticError {
-        let Repository { location, password, variables, .. } = &self.repository;
-        lines.retain(|line| line != location.expose());
-        let is_secret =
-            |name: &str| ["KEY", "SECRET", "PASSWORD", "TOKEN", "SAS"].iter().any(|it| name.contains(it));
-        let secrets = variables.iter().filter(|(name, _)| is_secret(name)).map(|(_, value)| value.expose());
-        let secrets = secrets.chain([password.expose()]).chain(password_in(location.expose()));
-        // A short value would also match ordinary words.
-        match secrets
-            .filter(|it| it.len() >= 8)
-            .fold(lines.join("; "), |text, secret| text.replace(secret, "***"))
-        {
-            text if text.contains("wrong password or no key found") => ResticError::WrongPassword,
-            text if text.contains("unable to open config file") || text.contains(NO_BUCKET) => {
-                ResticError::Unopened(text)
-            }
-            text if text.contains("repository is already locked") => ResticError::Locked(text),
-            // restic can exit before it has passed on ssh's reason.
-            text if text.contains("unable to start the sftp session") && !text.contains(SSH_PREFIX) => {
-                ResticError::Failed(
-                    text + "; check the server's address, its key in --ssh-known-hosts, and --ssh-key",
-                )
-            }
-            text => ResticError::Failed(text),
-        }
-    }
-
-    async fn output(&self, args: &[&str], limit: Duration) -> Result<Vec<u8>, ResticError> {
-        self.run(args, async |_, stdout| within(limit, read_output(stdout)).await).await
     }
 
     /// Runs a command that takes a lock. Removes stale locks, and waits for the others.
@@ -306,9 +171,21 @@ impl Restic {
 
     /// Returns the complete snapshots of all clusters, oldest first. Writes nothing.
     pub async fn snapshots(&self) -> Result<Vec<Snapshot>, ResticError> {
-        let mut all: Vec<_> = self.list().await?.iter().filter_map(Listed::parse).collect();
-        all.sort_by(|one, other| (one.at, &one.item).cmp(&(other.at, &other.item)));
-        Ok(all)
+        Ok(counted(&self.list().await?))
+    }
+
+    /// Returns restic's version without the patch level, such as `(0, 14)`.
+    pub async fn version(&self) -> Option<(u32, u32)> {
+        let output = String::from_utf8(self.output(&["version"], QUERY_TIMEOUT).await.ok()?).ok()?;
+        let mut numbers = output.strip_prefix("restic ")?.split('.').map(str::parse);
+        numbers.next()?.ok().zip(numbers.next()?.ok())
+    }
+
+    /// Returns whether the storage refuses to delete a small snapshot, which is written for this purpose.
+    pub async fn is_append_only(&self) -> Result<bool, ResticError> {
+        let data = stream::iter([Ok(Bytes::from_static(b"mesh tests whether it may delete snapshots.\n"))]);
+        let Written { snapshot_id, .. } = self.upload(&["--stdin-filename", PROBE_FILE], data).await?;
+        is_refused_deletion(self.locking(&["forget", "--quiet", &snapshot_id], QUERY_TIMEOUT).await)
     }
 
     /// Writes `data` as a snapshot of `item` with the time `at`. Fails if `data` yields an error.
@@ -318,14 +195,49 @@ impl Restic {
         at: Timestamp,
         data: impl Stream<Item = Result<Bytes, String>>,
     ) -> Result<Written, ResticError> {
+        let tag = matches!(item, Item::Image(_)).then(|| format!("{IMAGE_TAG}{}", item.name()));
+        self.write_tagged(item, at, tag, data).await
+    }
+
+    /// Writes the encoded `state` as a snapshot that counts at once, so that append-only storage has no untagged
+    /// original of it. Unlike a truncated archive, a truncated state could not be decoded.
+    pub async fn write_complete_state(
+        &self,
+        state: Bytes,
+        at: Timestamp,
+        is_partial_run: bool,
+    ) -> Result<Written, ResticError> {
+        let tags = Some(complete_tags(is_partial_run));
+        let written = self.write_tagged(&Item::State, at, tags, stream::iter([Ok(state)])).await?;
+        Ok(Written { is_complete: true, ..written })
+    }
+
+    async fn write_tagged(
+        &self,
+        item: &Item,
+        at: Timestamp,
+        tags: Option<String>,
+        data: impl Stream<Item = Result<Bytes, String>>,
+    ) -> Result<Written, ResticError> {
         let time = jiff::Timestamp::from_nanosecond(at.0.into())
             .map_err(io::Error::other)?
             .strftime("%F %T")
             .to_string();
-        let (file, tag) = (file_name(item), format!("{IMAGE_TAG}{}", item.name()));
-        let mut args =
-            vec!["backup", "--json", "--quiet", "--time", &time, "--stdin", "--stdin-filename", &file];
-        args.extend(matches!(item, Item::Image(_)).then_some(["--tag", &tag]).into_iter().flatten());
+        let file = file_name(item);
+        let mut args = vec!["--time", &time, "--stdin-filename", &file];
+        if let Some(tags) = &tags {
+            args.extend(["--tag", tags]);
+        }
+        self.upload(&args, data).await
+    }
+
+    /// Runs `restic backup` with the further arguments `args`, and with `data` as its input.
+    async fn upload(
+        &self,
+        args: &[&str],
+        data: impl Stream<Item = Result<Bytes, String>>,
+    ) -> Result<Written, ResticError> {
+        let args = [&["backup", "--json", "--quiet", "--stdin"], args].concat();
         let (mut data, mut input_error) = (std::pin::pin!(data), None);
         // The pipe stays open until restic has been killed. At its end, restic would save the truncated input.
         let mut open = None;
@@ -348,12 +260,11 @@ impl Restic {
         summary.ok_or_else(|| ResticError::Failed("it has not reported a snapshot".to_owned()))
     }
 
-    /// Makes the snapshots count. `is_partial_run` marks a state whose run has not saved everything else.
-    pub async fn complete(&self, written: &[Written], is_partial_run: bool) -> Result<(), ResticError> {
-        let tags = if is_partial_run { format!("{COMPLETE},{PARTIAL_RUN}") } else { COMPLETE.to_owned() };
-        let mut args = vec!["tag", "--add", &tags];
-        args.extend(written.iter().map(|it| it.snapshot_id.as_str()));
-        self.locking(&args, STALL_TIMEOUT).await
+    /// Makes a snapshot count, and returns whether the storage has refused to delete the untagged original.
+    /// `is_partial_run` marks a state whose run has not saved everything else.
+    pub async fn complete(&self, written: &Written, is_partial_run: bool) -> Result<bool, ResticError> {
+        let args = ["tag", "--add", &complete_tags(is_partial_run), &written.snapshot_id];
+        is_refused_deletion(self.locking(&args, STALL_TIMEOUT).await)
     }
 
     /// Fails unless each item has a complete snapshot with the time `at`. `restic tag` succeeds even if it saves no tag.
@@ -416,8 +327,12 @@ impl Restic {
     pub async fn prune(&self, select: impl FnOnce(&[Snapshot]) -> Vec<String>) -> Result<(), ResticError> {
         let mut own = self.list().await?;
         own.retain(|it| it.hostname == self.host());
-        let mut ids = select(&own.iter().filter_map(Listed::parse).collect::<Vec<_>>());
-        ids.extend(own.into_iter().filter(|it| !it.has_tag(COMPLETE)).map(|it| it.id));
+        let complete = counted(&own);
+        let counts: BTreeSet<_> = complete.iter().map(|it| &it.id).collect();
+        let mut ids = select(&complete);
+        ids.extend(
+            own.into_iter().filter(|it| !it.has_tag(COMPLETE) && !counts.contains(&it.id)).map(|it| it.id),
+        );
         for ids in ids.chunks(1000) {
             let args: Vec<_> =
                 ["forget", "--quiet"].into_iter().chain(ids.iter().map(String::as_str)).collect();
@@ -433,7 +348,30 @@ mod tests {
 
     fn parse(host: &str, file: &str, tags: &[&str]) -> Option<Item> {
         let listed = serde_json::json!({"id": "1", "time": "2027-01-04T03:00:00Z", "hostname": host, "paths": [file], "tags": tags});
-        serde_json::from_value::<Listed>(listed).unwrap().parse().map(|it| it.item)
+        counted(&[serde_json::from_value(listed).unwrap()]).pop().map(|it| it.item)
+    }
+
+    /// Returns the IDs that count among snapshots with an ID, a file and tags, which have the same time and host.
+    fn counted_ids(snapshots: &[(&str, &str, &[&str])]) -> Vec<String> {
+        let listed = |(id, file, tags): &(&str, &str, &[&str])| Listed {
+            id: (*id).to_owned(),
+            time: "2027-01-04T03:00:00Z".to_owned(),
+            hostname: "mesh-a".to_owned(),
+            paths: Some(vec![(*file).to_owned()]),
+            tags: Some(tags.iter().map(|it| (*it).to_owned()).collect()),
+        };
+        counted(&snapshots.iter().map(listed).collect::<Vec<_>>()).into_iter().map(|it| it.id).collect()
+    }
+
+    #[test]
+    fn untagged_original_replaces_its_copy_only_in_a_complete_run() {
+        let original = ("original", "/volume-db.tar", &[][..]);
+        let copy = ("copy", "/volume-db.tar", &[COMPLETE][..]);
+        let state = |tags| ("state", "/cluster.state", tags);
+        assert_eq!(counted_ids(&[original, copy, state(&[COMPLETE][..])]), ["state", "copy"]);
+        assert_eq!(counted_ids(&[original, state(&[COMPLETE])]), ["state", "original"]);
+        assert_eq!(counted_ids(&[original, state(&[COMPLETE, PARTIAL_RUN])]), ["state"]);
+        assert_eq!(counted_ids(&[original, state(&[])]), [""; 0]);
     }
 
     #[test]

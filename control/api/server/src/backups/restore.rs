@@ -139,7 +139,8 @@ pub async fn cluster(
     let Snapshot { cluster, at, .. } = find(&snapshots, &snapshot, "state")?.clone();
     snapshots.retain(|it| it.cluster == cluster);
     let encoded = fetch(&restic, &snapshot, &Item::State, read_state).await?;
-    let state = blocking(move || decode_state(&encoded)).await?;
+    let mut state = blocking(move || decode_state(&encoded)).await?;
+    restore::raise_version(&restic.repository, &mut state, keep_nodes)?;
     if rehearsal.is_some() {
         check_no_volumes(&api, &state).await?;
     }

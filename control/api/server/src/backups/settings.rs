@@ -13,7 +13,7 @@ use mesh_rpc::clock::now;
 use mesh_runtime::restic::USER;
 
 use super::BackupApi;
-use super::restic::ResticError;
+use super::restic::{Restic, ResticError};
 use crate::cluster::change::commit;
 use crate::error::{ApiError, conflict};
 use crate::http::extract::{Json, Params};
@@ -21,6 +21,16 @@ use crate::observe::diagnostics::{Depth, gather};
 
 /// Minimum length of the password of a new repository, in bytes. The password protects every secret of the cluster.
 const PASSWORD_MIN: usize = 12;
+
+/// The starts of the variables that restic 0.14 does not know, and the version that introduces each.
+const VARIABLES_SINCE: [(&str, (u32, u32)); 6] = [
+    ("RESTIC_READ_CONCURRENCY", (0, 15)),
+    ("AZURE_ENDPOINT_SUFFIX", (0, 16)),
+    ("RESTIC_REST_", (0, 16)),
+    ("RESTIC_AWS_ASSUME_ROLE_", (0, 17)),
+    ("RESTIC_FEATURES", (0, 17)),
+    ("RESTIC_HTTP_USER_AGENT", (0, 17)),
+];
 
 /// Handles `GET /mesh/v1/backups`.
 ///
@@ -32,28 +42,45 @@ pub async fn status(State(api): State<BackupApi>) -> Result<JsonResponse<BackupS
 
 /// Handles `POST /mesh/v1/backups`.
 ///
-/// Stores the settings in the body, which is a `BackupSetup`, and returns the `BackupStatus`. Tests a repository first, and
-/// creates it if it does not exist.
+/// Stores the settings in the body, which is a `BackupSetup`, and returns the `BackupStatus`. Tests a repository first,
+/// creates it if it does not exist, and finds out whether its storage is append-only.
 pub async fn set_up(
     State(api): State<BackupApi>,
     Json(request): Json<BackupSetup>,
 ) -> Result<JsonResponse<BackupStatus>, ApiError> {
     let store = api.store().await?;
     let given = request.repository.as_ref().map(mesh_convert::backup::repository).transpose()?;
-    let decide = |store: &Store| {
+    let decide = |store: &Store, is_append_only| {
         let repository =
             given.clone().map_or_else(|| backups::configured(store).map(|it| it.repository.clone()), Ok)?;
-        backups::set_up(store, repository, settings(store, &request), now())
+        backups::set_up(store, repository, settings(store, &request), is_append_only, now())
     };
-    decide(&store)?;
+    decide(&store, None)?;
     let mut warnings = Vec::new();
+    let mut is_append_only = None;
     if let Some(repository) = &given {
         warnings = check_managers(&api).await?;
         warnings.extend(risks(&store, repository));
-        open(&api, repository).await?;
+        let restic = api.restic(repository);
+        let ignored = restic.version().await.and_then(|version| ignored_variables(repository, version));
+        is_append_only =
+            open(&restic, &store).await.map_err(|error| unchanged(&error, ignored.as_deref()))?;
+        warnings.extend(ignored);
     }
-    commit(api.docker.cluster.manager()?.as_ref(), |store, _| Ok(((), decide(store)?))).await?;
-    Ok(JsonResponse(BackupStatus { warnings, ..status(State(api)).await?.0 }))
+    commit(api.docker.cluster.manager()?.as_ref(), |store, _| Ok(((), decide(store, is_append_only)?)))
+        .await?;
+    let mut status = status(State(api)).await?.0;
+    // During an upgrade, the store cannot hold the result of the test.
+    if is_append_only == Some(true) {
+        status.prune_command = mesh_convert::backup::prune_command(&store, &settings(&store, &request));
+    }
+    Ok(JsonResponse(BackupStatus { warnings, ..status }))
+}
+
+/// Encodes the repository in the body of a request to [`set_up`], so that its version can be checked.
+pub fn encode_repository(body: &[u8], _: &Store) -> Option<Vec<u8>> {
+    let request: BackupSetup = mesh_api::decode::decode(body).ok()?;
+    Some(mesh_encoding::encode(&mesh_convert::backup::repository(&request.repository?).ok()?))
 }
 
 fn settings(store: &Store, request: &BackupSetup) -> BackupSettings {
@@ -90,11 +117,24 @@ fn risks(store: &Store, repository: &Repository) -> impl Iterator<Item = String>
     [is_locked.then_some(autolock), is_local.then_some(local)].into_iter().flatten().map(str::to_owned)
 }
 
-/// Tests the repository, and creates it if it does not exist.
-async fn open(api: &BackupApi, repository: &Repository) -> Result<(), ApiError> {
-    let restic = api.restic(repository);
-    let result = match restic.test().await {
-        Err(error @ ResticError::Unopened(_)) if repository.password.expose().len() < PASSWORD_MIN => {
+/// Returns a warning if restic's `version` is too old for variables of the repository.
+fn ignored_variables(repository: &Repository, version: (u32, u32)) -> Option<String> {
+    let is_ignored = |name: &&str| {
+        VARIABLES_SINCE.iter().any(|(prefix, since)| name.starts_with(prefix) && version < *since)
+    };
+    let names: Vec<_> = repository.variables.keys().map(String::as_str).filter(is_ignored).collect();
+    let (major, minor) = version;
+    (!names.is_empty()).then(|| {
+        format!("the leader's restic {major}.{minor} ignores {}; install a newer restic", names.join(", "))
+    })
+}
+
+/// Tests the repository, and creates it if it does not exist. Returns whether the storage is append-only, or `None` if
+/// the repository is in use, in which case the next run finds that out.
+async fn open(restic: &Restic, store: &Store) -> Result<Option<bool>, ApiError> {
+    let Repository { location, password, .. } = &restic.repository;
+    let opened = match restic.test().await {
+        Err(error @ ResticError::Unopened(_)) if password.expose().len() < PASSWORD_MIN => {
             return Err(conflict(format!(
                 "a new repository needs a password of at least {PASSWORD_MIN} bytes ({error})"
             )));
@@ -102,19 +142,32 @@ async fn open(api: &BackupApi, repository: &Repository) -> Result<(), ApiError> 
         Err(ResticError::Unopened(_)) => restic.init().and_then(|()| restic.test()).await,
         result => result,
     };
-    let is_local = repository.location.expose().starts_with('/');
-    result.map_err(|error| {
-        let is_denied = is_local && error.to_string().contains("permission denied");
-        let hint = if is_denied {
-            format!("; restic runs as user {USER}, who must own the directory")
-        } else {
-            String::new()
-        };
-        ApiError::Refused {
-            status: StatusCode::BAD_GATEWAY,
-            message: format!("nothing was changed, because {error}{hint}"),
+    opened.map_err(|error| match error.to_string() {
+        text if location.expose().starts_with('/') && text.contains("permission denied") => {
+            ApiError::Refused {
+                status: StatusCode::BAD_GATEWAY,
+                message: format!("{text}; restic runs as user {USER}, who must own the directory"),
+            }
         }
-    })
+        _ => error.into(),
+    })?;
+    // A deletion takes the exclusive lock, which would make a run fail.
+    if store.backups().is_some_and(|it| it.running.is_some() && it.repository.location == *location) {
+        return Ok(None);
+    }
+    match restic.is_append_only().await {
+        Err(ResticError::Locked(_)) => Ok(None),
+        result => Ok(Some(result?)),
+    }
+}
+
+/// Returns the response to a setup whose test has failed. `warning` may explain the failure.
+fn unchanged(error: &ApiError, warning: Option<&str>) -> ApiError {
+    let hint = warning.map(|it| format!("; {it}")).unwrap_or_default();
+    ApiError::Refused {
+        status: error.status(),
+        message: format!("nothing was changed, because {error}{hint}"),
+    }
 }
 
 /// Handles `DELETE /mesh/v1/backups`.
@@ -139,4 +192,21 @@ pub async fn request_run(
     let number =
         commit(manager.as_ref(), |store, _| Ok(backups::request_run(store, trigger, now())?)).await?;
     Ok(JsonResponse(BackupRun { number, ..BackupRun::default() }))
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::secret::SecretString;
+
+    use super::*;
+
+    #[test]
+    fn old_restic_does_not_ignore_a_role_silently() {
+        let variables = ["RESTIC_AWS_ASSUME_ROLE_ARN", "RESTIC_PACK_SIZE"]
+            .map(|it| (it.to_owned(), SecretString::new("1")));
+        let repository = Repository { variables: variables.into(), ..Repository::default() };
+        let warning = ignored_variables(&repository, (0, 14)).unwrap();
+        assert!(warning.contains("0.14 ignores RESTIC_AWS_ASSUME_ROLE_ARN;"), "{warning}");
+        assert_eq!(ignored_variables(&repository, (0, 18)), None);
+    }
 }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::ObserveApi;
 use super::diagnostics::{self, Depth, compute, monitoring};
-use super::notifications::ReceiverKind;
+use super::notifications::{Failure, ReceiverKind, Target};
 use crate::error::ApiError;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -39,8 +39,8 @@ pub struct Monitor(Mutex<Results>);
 struct Results {
     tracker: Tracker,
     last_check: Option<Check>,
-    /// The reason why the last request to a receiver has failed.
-    errors: BTreeMap<ReceiverKind, String>,
+    /// The failure of the last request to a receiver, and its time.
+    failures: BTreeMap<ReceiverKind, (Failure, Instant)>,
     /// The problems that the last test of the gateways' ports has found.
     blocked_ports: Vec<Problem>,
 }
@@ -65,14 +65,19 @@ impl Monitor {
         self.lock().last_check.clone()
     }
 
-    pub(super) fn error(&self, kind: ReceiverKind) -> Option<String> {
-        self.lock().errors.get(&kind).cloned()
+    pub(super) fn failure(&self, kind: ReceiverKind) -> Option<Failure> {
+        self.lock().failures.get(&kind).map(|(failure, _)| failure.clone())
     }
 
-    pub(super) fn set_error(&self, kind: ReceiverKind, error: Option<String>) {
-        let errors = &mut self.lock().errors;
-        errors.remove(&kind);
-        errors.extend(error.map(|error| (kind, error)));
+    pub(super) fn set_failure(&self, kind: ReceiverKind, failure: Option<Failure>) {
+        let failures = &mut self.lock().failures;
+        failures.remove(&kind);
+        failures.extend(failure.map(|failure| (kind, (failure, Instant::now()))));
+    }
+
+    /// Returns whether the pause that the receiver has requested still lasts.
+    fn is_paused(&self, kind: ReceiverKind) -> bool {
+        self.lock().failures.get(&kind).is_some_and(|(failure, at)| Some(at.elapsed()) < failure.pause)
     }
 
     pub(super) fn set_blocked_ports(&self, problems: Vec<Problem>) {
@@ -81,20 +86,17 @@ impl Monitor {
 
     /// Returns a problem for each receiver whose last request has failed, and for each blocked port of a gateway.
     pub(super) fn observed_problems(&self) -> Vec<Problem> {
-        let problem = |(receiver, error): (&ReceiverKind, &String)| {
+        let problem = |(receiver, (failure, _)): (&ReceiverKind, &(Failure, Instant))| {
             let (kind, effect) = match receiver {
                 ReceiverKind::Webhook => (ProblemKind::Webhook, "notifications are not delivered"),
                 ReceiverKind::Heartbeat => (ProblemKind::Heartbeat, "the heartbeat is not delivered"),
             };
-            Problem::new(
-                kind,
-                Severity::Warning,
-                format!("{effect}: {error}"),
-                format!("meshctl notify test {receiver}"),
-            )
+            let cause = format!("{effect}: {}", failure.summary);
+            let next = format!("meshctl notify test {receiver}");
+            Problem { detail: failure.reason.clone(), ..Problem::new(kind, Severity::Warning, cause, next) }
         };
         let results = self.lock();
-        results.errors.iter().map(problem).chain(results.blocked_ports.iter().cloned()).collect()
+        results.failures.iter().map(problem).chain(results.blocked_ports.iter().cloned()).collect()
     }
 }
 
@@ -160,28 +162,33 @@ async fn update(api: &ObserveApi, change: impl Fn(&Monitoring) -> Monitoring) ->
 }
 
 /// Sends `text` to the stored receiver, and records the outcome. Returns whether the receiver has accepted it.
-async fn deliver(api: &ObserveApi, kind: ReceiverKind, mut stored: Monitoring, text: &str) -> bool {
-    let is_allowed = api.cluster.leader_store().is_some_and(|store| !store.is_rehearsal());
-    let Some(url) = kind.url(&mut stored).take().filter(|_| is_allowed) else { return false };
-    let error = kind.send(&url, &api.cluster.info().hostname, text).await.err();
+async fn deliver(api: &ObserveApi, kind: ReceiverKind, stored: &Monitoring, text: &str) -> bool {
+    let monitor = api.backend.monitor();
+    if monitor.is_paused(kind) || api.cluster.leader_store().is_none_or(|store| store.is_rehearsal()) {
+        return false;
+    }
+    let Some(target) = Target::stored(kind, stored) else { return false };
+    let failure = target.send(&api.cluster.info().hostname, text).await.err();
     // A user may have replaced the URL during the request.
-    if api.cluster.leader_store().is_none_or(|store| kind.url(&mut monitoring(&store)).as_ref() != Some(&url))
+    if api.cluster.leader_store().and_then(|store| Target::stored(kind, &monitoring(&store))) != Some(target)
     {
         return false;
     }
-    let monitor = api.backend.monitor();
-    if let Some(error) = error.as_ref().filter(|_| monitor.error(kind) != error) {
+    if let Some(error) = &failure
+        && monitor.failure(kind).is_none_or(|last| last.summary != error.summary)
+    {
         tracing::warn!(receiver = %kind, %error, "cannot deliver a notification; retrying");
     }
-    monitor.set_error(kind, error.clone());
-    error.is_none()
+    let is_delivered = failure.is_none();
+    monitor.set_failure(kind, failure);
+    is_delivered
 }
 
 async fn keep_notifying(api: &ObserveApi, mut checked: watch::Receiver<()>) {
     while checked.changed().await.is_ok() {
         while let Some(stored) = api.cluster.leader_store().map(|store| monitoring(&store))
             && let Some(message) = Message::due(&stored)
-            && deliver(api, ReceiverKind::Webhook, stored, &message.text).await
+            && deliver(api, ReceiverKind::Webhook, &stored, &message.text).await
             && update(api, |stored| message.delivered(stored)).await
         {
             sleep(MESSAGE_PAUSE).await;
@@ -194,7 +201,7 @@ async fn keep_beating(api: &ObserveApi, mut checked: watch::Receiver<()>) {
     let mut due = Instant::now();
     while checked.changed().await.is_ok() {
         if let Some(store) = api.cluster.leader_store().filter(|_| due <= Instant::now())
-            && deliver(api, ReceiverKind::Heartbeat, monitoring(&store), "").await
+            && deliver(api, ReceiverKind::Heartbeat, &monitoring(&store), "").await
         {
             due = Instant::now() + HEARTBEAT_PAUSE;
         }
@@ -220,5 +227,24 @@ async fn keep_probing(api: &ObserveApi, mut checked: watch::Receiver<()>) {
         if !failing.is_subset(&earlier) {
             drop(diagnostics::gather(api, Depth::Active).await);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn receiver_is_paused_for_as_long_as_it_requests() {
+        let monitor = Monitor::default();
+        let pause = Duration::from_mins(10);
+        monitor.set_failure(ReceiverKind::Heartbeat, Some(Failure::default()));
+        monitor
+            .set_failure(ReceiverKind::Webhook, Some(Failure { pause: Some(pause), ..Failure::default() }));
+        assert!(!monitor.is_paused(ReceiverKind::Heartbeat));
+        sleep(pause / 2).await;
+        assert!(monitor.is_paused(ReceiverKind::Webhook));
+        sleep(pause / 2).await;
+        assert!(!monitor.is_paused(ReceiverKind::Webhook));
     }
 }

@@ -2,19 +2,22 @@
 //!
 //! A receiver's URL is a secret, so no response, error or log line contains more of it than the host.
 
+mod message;
+mod response;
+mod target;
+
 use std::fmt;
-use std::time::Duration;
 
 use axum::Json as JsonResponse;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::http::header::CONTENT_TYPE;
-use mesh_api::status::{Receiver, ReceiverRequest};
-use mesh_core::object::Monitoring;
-use mesh_core::secret::SecretString;
+use mesh_api::status::{Receiver, ReceiverRequest, WEBHOOK_TYPES};
+use mesh_core::object::{Monitoring, WebhookType};
+use mesh_core::store::Store;
 use reqwest::Url;
-use serde_json::json;
 
+pub(super) use self::response::Failure;
+pub(super) use self::target::Target;
 use super::ObserveApi;
 use super::diagnostics::monitoring;
 use super::monitor::replacement;
@@ -22,15 +25,12 @@ use crate::cluster::change::commit;
 use crate::error::ApiError;
 use crate::http::extract::{Json, Path};
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a URL in bytes.
 const URL_MAX: usize = 2048;
-const TEST_MESSAGE: &str =
-    "This is a test. You will get a message here when a problem lasts, and when it ends.";
 
 /// The purpose of a URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum ReceiverKind {
+pub(crate) enum ReceiverKind {
     Webhook,
     Heartbeat,
 }
@@ -51,76 +51,43 @@ impl ReceiverKind {
         let found = Self::ALL.into_iter().find(|it| it.to_string() == text);
         found.ok_or_else(|| ApiError::field("kind", "expected webhook or heartbeat"))
     }
-
-    pub fn url(self, monitoring: &mut Monitoring) -> &mut Option<SecretString> {
-        match self {
-            Self::Webhook => &mut monitoring.webhook,
-            Self::Heartbeat => &mut monitoring.heartbeat,
-        }
-    }
-
-    /// Posts `text` to a webhook, or gets a heartbeat URL. `leader` is this node's hostname. Fails with a message for
-    /// users unless the response has a 2xx status.
-    pub async fn send(self, url: &SecretString, leader: &str, text: &str) -> Result<(), String> {
-        let describe = |error: reqwest::Error| {
-            if error.is_timeout() {
-                return format!("{} did not respond within {} s", host(url), REQUEST_TIMEOUT.as_secs());
-            }
-            let error = error.without_url();
-            let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |it| it.source());
-            format!(
-                "cannot reach {}: {}",
-                host(url),
-                causes.last().map(ToString::to_string).unwrap_or_default()
-            )
-        };
-        mesh_identity::tls::install_crypto_provider();
-        // A redirect would turn the POST into a GET, whose success proves nothing.
-        let mut client = reqwest::Client::builder()
-            .timeout(REQUEST_TIMEOUT)
-            .redirect(reqwest::redirect::Policy::none())
-            .user_agent(concat!("meshd/", env!("CARGO_PKG_VERSION")));
-        if url.expose().starts_with("http:") {
-            // Loading the system's roots fails on a host that has none.
-            client = client.tls_certs_only([]);
-        }
-        let client = client.build().map_err(describe)?;
-        let request = match self {
-            Self::Heartbeat => client.get(url.expose()),
-            Self::Webhook => client
-                .post(url.expose())
-                .header(CONTENT_TYPE, "application/json")
-                .header("x-template", "yes")
-                .header("x-message", "{{.content}}")
-                .body(body(&format!("[mesh on {leader}] {text}"))),
-        };
-        let status = request.send().await.map_err(describe)?.status();
-        if status.is_success() {
-            Ok(())
-        } else {
-            Err(format!("{} responded with status {status}", host(url)))
-        }
-    }
 }
 
-/// Returns one JSON body for all receivers. Slack reads `text`, and Discord reads `content`. ntfy reads `content` too,
-/// because of the request's headers (<https://docs.ntfy.sh/publish/#message-templating>). No text can mention anyone, or
-/// disguise a link.
-fn body(text: &str) -> String {
-    let escaped = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    let unlinked = text.replace("](", "] (");
-    json!({"text": escaped, "content": unlinked, "allowed_mentions": {"parse": []}}).to_string()
-}
-
-fn host(url: &SecretString) -> String {
-    Url::parse(url.expose()).ok().and_then(|it| Some(it.host_str()?.to_owned())).unwrap_or_default()
-}
-
-fn parse_url(text: &str) -> Result<SecretString, ApiError> {
+fn parse_url(text: &str) -> Result<Url, ApiError> {
     let url =
         Url::parse(text).ok().filter(|it| matches!(it.scheme(), "http" | "https") && text.len() <= URL_MAX);
     let reason = || format!("expected an http:// or https:// URL of at most {URL_MAX} bytes");
-    url.map(SecretString::new).ok_or_else(|| ApiError::field("URL", reason()))
+    url.ok_or_else(|| ApiError::field("URL", reason()))
+}
+
+/// Returns the receivers that `request` can mean, the most likely first.
+fn candidates(kind: ReceiverKind, request: &ReceiverRequest) -> Result<Vec<Target>, ApiError> {
+    let url = parse_url(&request.url)?;
+    let types = match (kind, request.webhook_type.as_str()) {
+        (ReceiverKind::Heartbeat, "") => return Ok(vec![Target { url, webhook_type: None }]),
+        (ReceiverKind::Heartbeat, _) => return Err(ApiError::field("Type", "only a webhook has a type")),
+        (ReceiverKind::Webhook, "") => message::candidates(&url),
+        (ReceiverKind::Webhook, name) => {
+            let found = WebhookType::ALL.into_iter().find(|it| it.name() == name);
+            let reason = || format!("expected one of {}", WEBHOOK_TYPES.join(", "));
+            vec![found.ok_or_else(|| ApiError::field("Type", reason()))?]
+        }
+    };
+    Ok(types.into_iter().map(|it| Target { url: url.clone(), webhook_type: Some(it) }).collect())
+}
+
+/// Returns the first of `candidates` that accepts a test. Continues only while the receiver rejects the body, and fails
+/// with its first reason.
+async fn first_to_accept(candidates: Vec<Target>, leader: &str) -> Result<Target, Failure> {
+    let mut first = None;
+    for target in candidates {
+        match target.test(leader).await {
+            Ok(()) => return Ok(target),
+            Err(failure) if failure.blames_body => first = first.or(Some(failure)),
+            Err(failure) => return Err(failure),
+        }
+    }
+    Err(first.unwrap_or_default())
 }
 
 fn not_set(kind: ReceiverKind) -> ApiError {
@@ -128,51 +95,59 @@ fn not_set(kind: ReceiverKind) -> ApiError {
     ApiError::Refused { status: StatusCode::CONFLICT, message }
 }
 
-async fn send_test(
-    api: &ObserveApi,
-    kind: ReceiverKind,
-    url: &SecretString,
-    effect: &str,
-) -> Result<(), ApiError> {
-    let sent = kind.send(url, &api.cluster.info().hostname, TEST_MESSAGE).await;
-    let message = |error| format!("the test of the {kind} has failed{effect}: {error}");
-    sent.map_err(|error| ApiError::Refused { status: StatusCode::BAD_GATEWAY, message: message(error) })
+fn failed_test(kind: ReceiverKind, effect: &str, failure: &Failure) -> ApiError {
+    let hint = if kind == ReceiverKind::Webhook && failure.blames_body {
+        "; if it expects another body, see --type in `meshctl notify set --help`"
+    } else {
+        ""
+    };
+    let message = format!("the test of the {kind} has failed{effect}: {failure}{hint}");
+    ApiError::Refused { status: StatusCode::BAD_GATEWAY, message }
 }
 
-/// Stores or removes the URL of a receiver. A new webhook is notified of the open incidents.
+/// Stores or removes a receiver. A new webhook is notified of the open incidents.
 async fn replace(
     api: &ObserveApi,
     kind: ReceiverKind,
-    url: Option<SecretString>,
+    target: Option<Target>,
 ) -> Result<StatusCode, ApiError> {
     commit(api.cluster.manager()?.as_ref(), |store, _| {
         let cluster = store.cluster().ok_or(ApiError::NoCluster)?;
-        let mut next = cluster.monitoring.clone();
-        let old = std::mem::replace(kind.url(&mut next), url.clone());
-        if old.is_none() && url.is_none() {
+        let old = Target::stored(kind, &cluster.monitoring);
+        if old.is_none() && target.is_none() {
             return Err(not_set(kind));
         }
-        if kind == ReceiverKind::Webhook && old != url {
+        let mut next = cluster.monitoring.clone();
+        Target::store(target.as_ref(), kind, &mut next);
+        if kind == ReceiverKind::Webhook && old != target {
             next.incidents.iter_mut().for_each(|it| it.is_reported = false);
         }
         Ok(((), replacement(cluster, next)))
     })
     .await?;
-    api.backend.monitor().set_error(kind, None);
+    api.backend.monitor().set_failure(kind, None);
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Encodes the webhook in the body of a request to [`set`] if the request names a type, so that its version can be checked.
+pub(crate) fn encode_webhook(body: &[u8], _: &Store) -> Option<Vec<u8>> {
+    let request: ReceiverRequest = mesh_api::decode::decode(body).ok()?;
+    let webhook_type = WebhookType::ALL.into_iter().find(|it| it.name() == request.webhook_type);
+    Some(mesh_encoding::encode(&Monitoring { webhook_type, ..Monitoring::default() }))
 }
 
 /// Handles `GET /mesh/v1/notifications`.
 ///
 /// Returns an array with one `Receiver` for each URL that is set.
 pub(crate) async fn list(State(api): State<ObserveApi>) -> Result<JsonResponse<Vec<Receiver>>, ApiError> {
-    let mut stored = monitoring(&api.cluster.manager()?.read().await?);
+    let stored = monitoring(&api.cluster.manager()?.read().await?);
     let describe = |kind: ReceiverKind| {
-        let host = host(kind.url(&mut stored).as_ref()?);
+        let target = Target::stored(kind, &stored)?;
         Some(Receiver {
             kind: kind.to_string(),
-            host,
-            error: api.backend.monitor().error(kind).unwrap_or_default(),
+            host: target.host().to_owned(),
+            webhook_type: target.webhook_type.map(WebhookType::name).unwrap_or_default().to_owned(),
+            error: api.backend.monitor().failure(kind).map(|it| it.to_string()).unwrap_or_default(),
         })
     };
     Ok(JsonResponse(ReceiverKind::ALL.into_iter().filter_map(describe).collect()))
@@ -187,18 +162,23 @@ pub(crate) async fn set(
     Path(kind): Path,
     Json(request): Json<ReceiverRequest>,
 ) -> Result<StatusCode, ApiError> {
-    let (kind, url) = (ReceiverKind::parse(&kind)?, parse_url(&request.url)?);
+    let kind = ReceiverKind::parse(&kind)?;
+    let candidates = candidates(kind, &request)?;
     api.cluster.manager()?;
-    send_test(&api, kind, &url, ", so the URL was not stored").await?;
-    replace(&api, kind, Some(url)).await
+    let accepted = first_to_accept(candidates, &api.cluster.info().hostname).await;
+    let target = accepted.map_err(|failure| failed_test(kind, ", so the URL was not stored", &failure))?;
+    replace(&api, kind, Some(target)).await
 }
 
 /// Handles `POST /mesh/v1/notifications/{kind}/test`.
 ///
-/// Sends a test to the stored URL.
+/// Sends a test to the stored URL. A success ends the pause that the receiver has requested with `Retry-After`.
 pub(crate) async fn test(State(api): State<ObserveApi>, Path(kind): Path) -> Result<StatusCode, ApiError> {
-    let (kind, mut stored) = (ReceiverKind::parse(&kind)?, monitoring(&api.cluster.manager()?.read().await?));
-    send_test(&api, kind, kind.url(&mut stored).as_ref().ok_or_else(|| not_set(kind))?, "").await?;
+    let kind = ReceiverKind::parse(&kind)?;
+    let stored = monitoring(&api.cluster.manager()?.read().await?);
+    let target = Target::stored(kind, &stored).ok_or_else(|| not_set(kind))?;
+    target.test(&api.cluster.info().hostname).await.map_err(|failure| failed_test(kind, "", &failure))?;
+    api.backend.monitor().set_failure(kind, None);
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -214,10 +194,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn message_cannot_mention_anyone() {
-        let sent: serde_json::Value = serde_json::from_str(&body("a -> b <!channel> @everyone")).unwrap();
-        assert_eq!(sent["text"], "a -&gt; b &lt;!channel&gt; @everyone");
-        assert_eq!(sent["allowed_mentions"], json!({"parse": []}));
+    fn api_names_all_types() {
+        assert_eq!(WebhookType::ALL.map(WebhookType::name), WEBHOOK_TYPES);
     }
 
     #[test]
@@ -225,6 +203,9 @@ mod tests {
         for url in ["ftp://a/hunter2", "hunter2", "", &format!("https://a/hunter2{}", "x".repeat(URL_MAX))] {
             assert!(!parse_url(url).unwrap_err().to_string().contains("hunter2"));
         }
-        assert_eq!(host(&parse_url("HTTPS://me:hunter2@Example.com:8/hunter2").unwrap()), "example.com");
+        assert_eq!(
+            parse_url("HTTPS://me:hunter2@Example.com:8/hunter2").unwrap().host_str(),
+            Some("example.com")
+        );
     }
 }
