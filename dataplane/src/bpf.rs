@@ -10,4 +10,5 @@ pub(crate) mod programs;
 pub(crate) mod sys;
 pub(crate) mod takeover;
 pub mod tcx;
+pub(crate) mod verified;
 pub(crate) mod xdp;

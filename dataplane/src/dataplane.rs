@@ -21,6 +21,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use crate::bpf::maps::Hash;
 use crate::bpf::pins::{FlowCapacity, Pins};
 use crate::bpf::takeover::take_over;
+use crate::bpf::verified::VerifiedPrograms;
 use crate::bpf::xdp::{XdpMode, XdpStatus};
 use crate::counters::{Counters, read_counters};
 use crate::desired::{DesiredState, EndpointId, Location};
@@ -78,6 +79,21 @@ impl Default for Config {
     }
 }
 
+impl Config {
+    /// Returns whether a dataplane with this configuration has been opened and not yet removed, by any process.
+    pub fn is_in_place(&self) -> bool {
+        Pins::new(&self.run_dir).has_maps()
+    }
+
+    pub(crate) fn open_netns(&self) -> Result<Netns, DataplaneError> {
+        Ok(self.netns.as_deref().map_or_else(Netns::current, Netns::open)?)
+    }
+
+    pub(crate) fn capacity(&self) -> FlowCapacity {
+        self.flow_capacity.unwrap_or_else(|| FlowCapacity::of_memory(host::memory()))
+    }
+}
+
 /// The dataplane of one node.
 ///
 /// Dropping this value stops its background tasks and threads, and closes the placeholder sockets that are bound to the
@@ -124,15 +140,23 @@ impl Dataplane {
     ///
     /// Fails if the kernel is too old, privileges are missing or the programs cannot be loaded.
     pub async fn open(config: Config) -> Result<Self, DataplaneError> {
+        Self::open_verified(config, None).await
+    }
+
+    /// Opens the dataplane like [`Self::open`], with `verified` programs that were loaded for the same `config`.
+    pub async fn open_verified(
+        config: Config,
+        verified: Option<VerifiedPrograms>,
+    ) -> Result<Self, DataplaneError> {
         host::check_kernel()?;
-        let netns = config.netns.as_deref().map_or_else(Netns::current, Netns::open)?;
+        let netns = config.open_netns()?;
         let run_dir = config.run_dir.clone();
         std::fs::create_dir_all(&run_dir).map_err(HostError::file("create", &run_dir))?;
         let pins = Pins::new(&run_dir);
         pins.prepare()?;
-        let capacity = config.flow_capacity.unwrap_or_else(|| FlowCapacity::of_memory(host::memory()));
+        let capacity = config.capacity();
         let owned = (pins.clone(), netns.clone());
-        let loaded = spawn_blocking(move || take_over(&owned.0, &owned.1, capacity)).await;
+        let loaded = spawn_blocking(move || take_over(&owned.0, &owned.1, capacity, verified)).await;
         let (mut programs, maps, attached) = loaded.map_err(background("the BPF program loader"))??;
         let reorderer =
             Reorderer::start(&mut programs, &netns).map_err(background("the fragment reordering thread"))?;

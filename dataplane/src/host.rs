@@ -15,8 +15,10 @@ use crate::interface_names::LOOPBACK;
 /// Error from checking or preparing the host.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
-    /// The kernel is too old to support TCX.
-    #[error("Linux {found} is too old: meshd requires TCX links, which Linux 6.6 introduced")]
+    /// The kernel does not support TCX.
+    #[error(
+        "Linux {found} is too old: it lacks TCX links; boot a kernel that has them, such as Linux 6.6 or newer"
+    )]
     KernelTooOld {
         /// Kernel release, as printed by `uname -r`.
         found: String,

@@ -62,6 +62,7 @@ mod vips;
 pub use bpf::pins::{BpfMapError, FlowCapacity};
 pub use bpf::programs::LoadError;
 pub use bpf::sys::{open_tap, set_checksum_offload};
+pub use bpf::verified::VerifiedPrograms;
 pub use bpf::xdp::{XdpMode, XdpStatus};
 pub use counters::{Counters, Traffic};
 pub use dataplane::{Config, Dataplane};

@@ -19,7 +19,7 @@ use mesh_api_server::engine::{Attachments, Engine};
 use mesh_api_server::remote_api::RemoteApi;
 use mesh_api_server::standalone::StandaloneContainers;
 use mesh_core::spec::Role;
-use mesh_dataplane::{Dataplane, FlowCapacity};
+use mesh_dataplane::{Dataplane, FlowCapacity, VerifiedPrograms};
 use mesh_identity::ReloadableTls;
 use mesh_identity::files::IdentityDir;
 use mesh_process::essential;
@@ -108,7 +108,7 @@ pub fn dataplane_config(config: &Config) -> mesh_dataplane::Config {
 
 impl ActiveNode {
     /// Starts all components. If a previous daemon left tasks, dataplane state or a DNS server behind, they are adopted
-    /// without interruption.
+    /// without interruption. `programs` holds the eBPF programs if the preflight has just loaded them.
     ///
     /// Fails if the node's saved state cannot be read, or if the manager, dataplane, runtime or agent cannot start.
     pub async fn start(
@@ -118,6 +118,7 @@ impl ActiveNode {
         keys: Keys,
         manager: ManagerStart,
         api: &RemoteApi,
+        programs: Option<VerifiedPrograms>,
     ) -> Result<Self, DaemonError> {
         config.describer.set_runtime(membership.runtime.as_str());
         let key_ring = encryption::load_keys(&config.run_dir, &keys.identity(), &config.describer);
@@ -177,7 +178,7 @@ impl ActiveNode {
         };
         essential::spawn("certificate renewal", renewing.run(agent_cancel.clone()));
         let (running, cancel) = (Running { session, end_session, stop_agent }, agent_cancel.clone());
-        match start_agent(config, state, &key_ring, addresses, &keeper, inbox, cancel).await {
+        match start_agent(config, state, &key_ring, addresses, &keeper, inbox, programs, cancel).await {
             Ok((dataplane, traffic, network, runtime)) => {
                 let keeper = agent_cancel.clone().run_until_cancelled_owned(keeper.run(lifecycle.phase()));
                 essential::spawn("image keeper", keeper);
@@ -446,6 +447,7 @@ fn report_volumes(config: &Config, membership: &Membership, agent: &AgentHandle,
 }
 
 /// Opens the dataplane and the runtime, then starts the agent, which adopts any existing tasks.
+#[expect(clippy::too_many_arguments, reason = "the agent connects all of these components")]
 async fn start_agent(
     config: &Config,
     state: &StateDir,
@@ -453,11 +455,12 @@ async fn start_agent(
     addresses: AddressFollower,
     keeper: &ImageKeeper,
     inbox: Inbox,
+    programs: Option<VerifiedPrograms>,
     stop: CancellationToken,
 ) -> Result<(Arc<Dataplane>, Option<TrafficRecorder>, Network, Arc<dyn Runtime>), DaemonError> {
     let membership = &addresses.membership();
-    let dataplane = Dataplane::open(dataplane_config(config)).await.map_err(DaemonError::dataplane)?;
-    let dataplane = Arc::new(dataplane);
+    let dataplane = Dataplane::open_verified(dataplane_config(config), programs).await;
+    let dataplane = Arc::new(dataplane.map_err(DaemonError::dataplane)?);
     let reader = dataplane.edge_reader().map_err(DaemonError::dataplane)?;
     let proxies = || ProxyReader::new(config.run_dir.clone());
     let traffic = reader.map(|reader| TrafficRecorder::new(reader, proxies(), dns_socket(&config.run_dir)));

@@ -20,7 +20,7 @@ use crate::error::DaemonError;
 const UNSPECIFIED: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// The listen address to use if the user does not specify one. It includes IPv6, as in Docker.
-const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(UNSPECIFIED, MANAGEMENT_PORT);
+pub(crate) const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(UNSPECIFIED, MANAGEMENT_PORT);
 
 /// Unparsed addresses from an init or join request, or from the daemon's flags. `None` means not specified.
 #[derive(Debug, Clone, Copy, Default)]
@@ -119,6 +119,20 @@ impl Origin {
 }
 
 impl Addresses {
+    /// Calls [`Self::resolve`] for this host, whose addresses are in `machine`. `remotes` lists the managers through
+    /// which the node joins, and is empty for `swarm init`.
+    pub async fn select(
+        config: &Config,
+        request: RequestedAddresses<'_>,
+        remotes: &[String],
+        machine: &[LocalAddress],
+    ) -> Result<Self, DaemonError> {
+        let flags = RequestedAddresses::flags(config);
+        let is_specified = request.advertise.or(flags.advertise).is_some();
+        let route_source = if is_specified { None } else { route_source(remotes).await };
+        Self::resolve(request, flags, Host { addresses: machine, uplinks: &config.uplinks, route_source })
+    }
+
     /// Selects the addresses of a node that creates or joins a cluster. `request` takes precedence over `flags`.
     ///
     /// Fails if an address is invalid, or if the advertise address must be detected and there is not exactly one

@@ -63,6 +63,31 @@ pub enum Command {
         #[command(flatten)]
         settings: Box<Settings>,
     },
+    /// Check whether this machine can be a node, without changing it.
+    ///
+    /// The command loads every eBPF program, and checks BTF, cgroups, the container runtime, SELinux and whether the
+    /// cluster's ports are free. It needs root, but no installation. `swarm init` and `swarm join` run the same checks.
+    ///
+    /// The command reads the daemon's configuration file, and accepts the daemon's flags, such as --runtime. The exit
+    /// status is 1 if a check fails. Warnings do not count.
+    #[command(mut_args(|arg| { let is_own = ["join", "json"].contains(&arg.get_id().as_str()); arg.hide(!is_own) }))]
+    #[command(
+        after_help = "Examples:\n  meshd preflight\n  meshd preflight --runtime native --join 192.0.2.11"
+    )]
+    Preflight {
+        #[command(flatten)]
+        args: PreflightArgs,
+        #[command(flatten)]
+        settings: Box<Settings>,
+    },
+    /// Exchange test packets with a manager, for `meshctl node add`.
+    #[command(hide = true)]
+    PortTest {
+        /// The test's parameters, as JSON.
+        test: String,
+        #[command(flatten)]
+        settings: Box<Settings>,
+    },
     /// Generate the autocompletion script for a shell.
     #[command(after_help = "Examples:\n  meshd completion bash > /etc/bash_completion.d/meshd")]
     Completion {
@@ -72,6 +97,17 @@ pub enum Command {
     /// Write the man pages to an existing directory.
     #[command(hide = true)]
     Man { dir: PathBuf },
+}
+
+/// Options of `meshd preflight`.
+#[derive(Debug, Args)]
+pub struct PreflightArgs {
+    /// Manager through which the machine would join. The route to it selects the address to advertise.
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub join: Option<String>,
+    /// Print the result as JSON, and exit with status 0 even if a check fails.
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Commands of `meshd dataplane`.

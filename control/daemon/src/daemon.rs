@@ -32,12 +32,13 @@ use tokio::task::JoinHandle;
 
 use self::init::NewCluster;
 use crate::active_node::{self, ActiveNode};
-use crate::addresses::{Addresses, Host, RequestedAddresses, local_addresses, route_source};
+use crate::addresses::{Addresses, RequestedAddresses, local_addresses};
 use crate::config::Config;
 use crate::error::DaemonError;
 use crate::host_shutdown;
 use crate::keys::{Keys, LockedKeys, Stored};
 use crate::manager_lifecycle::{self, ActiveManager, FIRST_MANAGER, ManagerPhase, ManagerStart};
+use crate::preflight::{self, Needs};
 use crate::runtime_choice::{self, NodeRuntime};
 use crate::state::{Membership, StateDir};
 use crate::stored_identity;
@@ -110,9 +111,16 @@ impl Daemon {
             Some(membership) => match stored_identity::load_keys(&state, &membership)? {
                 Stored::Open(keys) => {
                     let membership = apply_flags(&config, &state, membership).await?;
-                    let member =
-                        ActiveNode::start(&config, &state, membership, keys, ManagerStart::Reopen, &api)
-                            .await?;
+                    let member = ActiveNode::start(
+                        &config,
+                        &state,
+                        membership,
+                        keys,
+                        ManagerStart::Reopen,
+                        &api,
+                        None,
+                    )
+                    .await?;
                     Status::Active(Arc::new(member))
                 }
                 Stored::Locked(keys) => {
@@ -231,7 +239,14 @@ impl Daemon {
     }
 
     async fn create_cluster(&self, new_cluster: NewCluster) -> Result<Arc<ActiveNode>, DaemonError> {
-        let Inner { config, state, .. } = &*self.inner;
+        let Inner { config, state, api, .. } = &*self.inner;
+        let needs = Needs {
+            runtime: new_cluster.membership.runtime,
+            listen: new_cluster.membership.listen_addr,
+            is_manager: true,
+            data_path_port: Some(new_cluster.data_path_port),
+        };
+        let programs = preflight::check(config, needs).await?.programs;
         let listener = manager_lifecycle::listen(new_cluster.membership.listen_addr).await?;
         state.clear_cluster()?;
         state.identity().save_trust(&new_cluster.trust)?;
@@ -247,7 +262,7 @@ impl Daemon {
         let raft = raft.map_err(|error| DaemonError::part("raft", &error))?;
         let manager = ManagerStart::Bootstrapped { raft: raft.clone(), transport, listener };
         state.save(&new_cluster.membership)?;
-        match ActiveNode::start(config, state, new_cluster.membership, keys, manager, &self.inner.api).await {
+        match ActiveNode::start(config, state, new_cluster.membership, keys, manager, api, programs).await {
             Ok(member) => Ok(Arc::new(member)),
             Err(error) => {
                 raft.shutdown().await;
@@ -350,12 +365,8 @@ impl Daemon {
         remotes: &[String],
     ) -> Result<Addresses, DaemonError> {
         let config = &self.inner.config;
-        let flags = RequestedAddresses::flags(config);
-        let is_specified = request.advertise.or(flags.advertise).is_some();
-        let route_source = if is_specified { None } else { route_source(remotes).await };
         let addresses = &local_addresses().await?;
-        let selected =
-            Addresses::resolve(request, flags, Host { addresses, uplinks: &config.uplinks, route_source })?;
+        let selected = Addresses::select(config, request, remotes, addresses).await?;
         config.describer.update(|engine| engine.candidates = selected.tunnel_candidates(addresses));
         Ok(selected)
     }

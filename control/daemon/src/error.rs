@@ -18,6 +18,8 @@ use mesh_runtime::error::RuntimeError;
 use mesh_runtime::sockets::PortHolder;
 use nix::libc::{EAGAIN, EMFILE, ENFILE, ENOMEM};
 
+use crate::preflight::Finding;
+
 /// An error from init, join, leave or another operation on the local node.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
@@ -170,6 +172,12 @@ pub enum DaemonError {
         /// The commands that recover the node.
         advice: String,
     },
+    /// The machine does not meet the requirements of a node. Nothing has been changed.
+    #[error(
+        "this machine cannot be a node: {}",
+        failures.iter().map(Finding::to_string).collect::<Vec<_>>().join(". Also, ")
+    )]
+    Preflight { failures: Vec<Finding> },
     /// The host lacks something that only the operator can provide, such as a kernel feature or an OCI runtime.
     #[error("{part}: {message}")]
     UnsupportedHost {
@@ -228,6 +236,7 @@ impl From<DaemonError> for ApiError {
             | DaemonError::File(_)
             | DaemonError::BackupDir { .. }
             | DaemonError::CorruptState { .. }
+            | DaemonError::Preflight { .. }
             | DaemonError::UnsupportedHost { .. }
             | DaemonError::Part { .. } => StatusCode::INTERNAL_SERVER_ERROR,
         };

@@ -9,7 +9,8 @@
 //! 1. [`args`] parses the command line and the environment.
 //! 2. [`config`] merges them with the configuration file and validates the result.
 //! 3. [`start`] checks the host, locks the data directory and serves the API.
-//! 4. [`daemon`] restores the saved membership and handles init, join and leave.
+//! 4. [`daemon`] restores the saved membership and handles init, join and leave. [`preflight`] checks the machine
+//!    before it becomes a node.
 //! 5. [`active_node`] runs the components of a cluster member.
 //! 6. [`manager_lifecycle`] starts and stops the manager when the node is promoted or demoted.
 //!
@@ -46,6 +47,7 @@ mod manager_fallbacks;
 pub mod manager_lifecycle;
 pub mod membership_file;
 mod node_facts;
+pub mod preflight;
 pub mod rediscovery;
 pub mod reset;
 pub mod runtime_choice;

@@ -17,6 +17,7 @@ use mesh_proxy::gateway::server as gateway;
 use mesh_proxy::request_proxy::server as request_proxy;
 use meshd::args::{Command, CommandLine, Settings};
 use meshd::config::Config;
+use meshd::preflight::command::{port_test, preflight};
 use meshd::{dataplane_command, log, reset, start, systemd};
 use nix::sys::stat::{Mode, umask};
 
@@ -76,6 +77,12 @@ fn main() -> ExitCode {
         Some(Command::Dataplane { run_dir, action }) => exit_code(dataplane_command::run(run_dir, &action)),
         Some(Command::Reset { force, settings }) => {
             with_config(*settings, |config| exit_code(reset::run(config, force)))
+        }
+        Some(Command::Preflight { args, settings }) => {
+            with_config(*settings, |config| exit_code(preflight(config, &args)))
+        }
+        Some(Command::PortTest { test, settings }) => {
+            with_config(*settings, |config| exit_code(port_test(config, &test)))
         }
         Some(Command::Completion { shell }) => {
             let mut script = Vec::new();

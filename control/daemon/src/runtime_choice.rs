@@ -11,7 +11,7 @@ use mesh_core::runtime_support::RuntimeSupport;
 use mesh_process::essential;
 use mesh_runtime::RuntimeConfig;
 use mesh_runtime::docker::DockerConfig;
-use mesh_runtime::native::{NativeConfig, find_runtime};
+use mesh_runtime::native::NativeConfig;
 use mesh_runtime::task::RunState;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -48,24 +48,10 @@ impl NodeRuntime {
         }
     }
 
-    /// Selects the runtime for an init or join: the requested runtime, or else the configured one. Fails if the Docker
-    /// Engine or OCI runtime that it needs is unavailable.
-    pub fn resolve(requested: Option<RuntimeChoice>, config: &Config) -> Result<Self, DaemonError> {
-        let chosen = Self::preferred(requested.unwrap_or(config.runtime), config);
-        if chosen == Self::Docker && !has_engine(config) {
-            return Err(DaemonError::InvalidField {
-                field: "Runtime",
-                value: chosen.as_str().to_owned(),
-                reason: format!(
-                    "cannot connect to a Docker Engine at {}: start it, or use --runtime native",
-                    config.docker_socket.display()
-                ),
-            });
-        }
-        if chosen == Self::Native {
-            find_runtime(&config.oci_runtime).map_err(|error| DaemonError::part("runtime", &error))?;
-        }
-        Ok(chosen)
+    /// Selects the runtime for an init or join: the requested runtime, or else the configured one.
+    /// [`crate::preflight`] checks that it is available.
+    pub fn select(requested: Option<RuntimeChoice>, config: &Config) -> Self {
+        Self::preferred(requested.unwrap_or(config.runtime), config)
     }
 
     /// Maps `choice` to a runtime. `Auto` selects Docker if the engine's socket accepts connections.
@@ -210,32 +196,18 @@ mod tests {
         let socket = dir.path().join("docker.sock");
         let select = |setting: &str, requested: Option<&str>| {
             let host = format!("unix://{}", socket.display());
-            let settings = Settings {
-                runtime: Some(setting.into()),
-                docker_host: Some(host),
-                oci_runtime: Some("/bin/sh".into()),
-                ..Settings::default()
-            };
+            let settings =
+                Settings { runtime: Some(setting.into()), docker_host: Some(host), ..Settings::default() };
             let requested = requested.map(|requested| requested.parse().unwrap());
-            NodeRuntime::resolve(requested, &Config::new(settings).unwrap())
-                .map_err(|error| error.to_string())
+            NodeRuntime::select(requested, &Config::new(settings).unwrap())
         };
-        assert_eq!(select("auto", None), Ok(NodeRuntime::Native));
-        let refused = select("auto", Some("docker")).unwrap_err();
-        assert!(refused.contains("start it, or use --runtime native"), "{refused}");
+        assert_eq!(select("auto", None), NodeRuntime::Native);
+        assert_eq!(select("auto", Some("docker")), NodeRuntime::Docker);
         let _engine = UnixListener::bind(&socket).unwrap();
-        assert_eq!(select("auto", None), Ok(NodeRuntime::Docker));
-        assert_eq!(select("native", None), Ok(NodeRuntime::Native));
-        assert_eq!(select("native", Some("auto")), Ok(NodeRuntime::Docker));
-        assert_eq!(select("auto", Some("native")), Ok(NodeRuntime::Native));
-    }
-
-    #[test]
-    fn native_runtime_requires_oci_runtime() {
-        let settings = Settings { oci_runtime: Some("no-such-runtime".into()), ..Settings::default() };
-        let error = NodeRuntime::resolve(Some(RuntimeChoice::Native), &Config::new(settings).unwrap());
-        let error = error.unwrap_err().to_string();
-        assert!(error.contains("`apt install runc`") && !error.contains('\n'), "{error}");
+        assert_eq!(select("auto", None), NodeRuntime::Docker);
+        assert_eq!(select("native", None), NodeRuntime::Native);
+        assert_eq!(select("native", Some("auto")), NodeRuntime::Docker);
+        assert_eq!(select("auto", Some("native")), NodeRuntime::Native);
     }
 
     #[test]

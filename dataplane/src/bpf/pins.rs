@@ -174,6 +174,11 @@ impl Pins {
         Ok(())
     }
 
+    /// Returns whether any map is pinned.
+    pub fn has_maps(&self) -> bool {
+        fs::read_dir(self.maps()).is_ok_and(|mut entries| entries.next().is_some())
+    }
+
     /// Returns the names of all maps that are pinned.
     pub fn pinned_maps() -> impl Iterator<Item = &'static str> {
         map::ALL.into_iter().filter(|name| !map::NOT_PINNED.contains(name))

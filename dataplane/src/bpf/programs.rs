@@ -1,11 +1,12 @@
 //! Loads the eBPF programs, attaches them with pinned links, and upgrades the links left by a previous meshd process.
 
 use std::collections::BTreeSet;
+use std::io;
 
 use aya::maps::{Array, Map, MapError};
 use aya::programs::links::FdLink;
-use aya::programs::{LinkOrder, ProgramError, ProgramFd, SchedClassifier, TcAttachType};
-use aya::{Ebpf, EbpfError};
+use aya::programs::{LinkOrder, ProgramError, ProgramFd, SchedClassifier, TcAttachType, Xdp};
+use aya::{Ebpf, EbpfError, EbpfLoader};
 use mesh_abi::allowance::{self, Share};
 use mesh_abi::{map, program};
 
@@ -13,6 +14,7 @@ use super::pins::{BpfMapError, FlowCapacity, Pins};
 use super::tcx::{self, TcxError, root_cause};
 use super::xdp::{self, XdpMode, XdpStatus};
 use crate::bpf::object::{OBJECT, load_with_retry};
+use crate::host::HostError;
 use crate::netns::Netns;
 use crate::plan::{Attachment, Hook};
 
@@ -22,8 +24,8 @@ pub enum LoadError {
     /// The object file could not be parsed, or its maps could not be created.
     #[error("cannot load the BPF object: {}{}", root_cause(source), hint(source))]
     Object { source: EbpfError },
-    /// The object file has no traffic control program with this name.
-    #[error("the BPF object has no traffic control program named {program}")]
+    /// The object file has no program of the expected type with this name.
+    #[error("the BPF object has no suitable program named {program}")]
     NoProgram { program: &'static str },
     /// The kernel rejected a program, typically in the verifier.
     #[error("the kernel rejected BPF program {program}: {}{}", root_cause(source), log_end(source))]
@@ -83,13 +85,37 @@ impl Programs {
         for name in outdated {
             loader.map_pin_path(name, pins.replacement(name));
         }
+        Self::load_with(loader, pins, netns, capacity, |name| pins.entries(name))
+    }
+
+    /// Loads the programs like [`Self::load`], but with new maps that are not pinned.
+    pub fn load_unpinned(pins: &Pins, netns: &Netns, capacity: FlowCapacity) -> Result<Self, LoadError> {
+        Self::load_with(EbpfLoader::new(), pins, netns, capacity, |_| None)
+    }
+
+    /// Pins the maps that [`Self::load_unpinned`] has created. Fails if one of them is already pinned.
+    pub fn pin_maps(&self) -> Result<(), HostError> {
+        for (name, map) in Pins::pinned_maps().filter_map(|name| Some((name, self.object.map(name)?))) {
+            let path = self.pins.map(name);
+            map.pin(&path).map_err(io::Error::other).map_err(HostError::file("pin", &path))?;
+        }
+        Ok(())
+    }
+
+    fn load_with(
+        mut loader: EbpfLoader<'_>,
+        pins: &Pins,
+        netns: &Netns,
+        capacity: FlowCapacity,
+        existing_capacity: impl Fn(&str) -> Option<u32>,
+    ) -> Result<Self, LoadError> {
         let sizes = [
             (map::FLOWS, capacity.established),
             (map::FLOWS_OPENING, capacity.opening),
             (map::REQUEST_FLOWS, capacity.requests),
         ];
         let [_, opening, requests] = sizes.map(|(name, entries)| {
-            let entries = pins.entries(name).unwrap_or(entries);
+            let entries = existing_capacity(name).unwrap_or(entries);
             loader.map_max_entries(name, entries);
             entries
         });
@@ -152,12 +178,22 @@ impl Programs {
         tcx::unpin(&self.pins.link(at)).map(drop)
     }
 
-    /// Loads a program without attaching it. Fails if the program does not exist or the kernel rejects it.
+    /// Loads a program without attaching it, unless it is already loaded. Fails if the program does not exist or the
+    /// kernel rejects it.
     pub fn load_unattached(&mut self, program: &'static str) -> Result<&ProgramFd, LoadError> {
         let refused = |source| LoadError::Refused { program, source };
         let found = self.named(program)?;
-        load_with_retry(|| found.load()).map_err(refused)?;
+        if found.fd().is_err() {
+            load_with_retry(|| found.load()).map_err(refused)?;
+        }
         found.fd().map_err(refused)
+    }
+
+    /// Loads an XDP program without attaching it. Fails if the program does not exist or the kernel rejects it.
+    pub fn load_xdp(&mut self, program: &'static str) -> Result<(), LoadError> {
+        let found: Option<&mut Xdp> = self.object.program_mut(program).and_then(|it| it.try_into().ok());
+        let found = found.ok_or(LoadError::NoProgram { program })?;
+        load_with_retry(|| found.load()).map_err(|source| LoadError::Refused { program, source })
     }
 
     /// Loads [`program::PAUSE`] and attaches it in front of each ingress program in `attachments`. The links are not

@@ -18,6 +18,7 @@ use super::maps::Maps;
 use super::pins::{BpfMapError, FlowCapacity, Pins};
 use super::programs::Programs;
 use super::sys::copy_entries;
+use super::verified::VerifiedPrograms;
 use crate::clock::monotonic_now;
 use crate::error::DataplaneError;
 use crate::host::HostError;
@@ -33,6 +34,7 @@ const PAUSE_MAX: u64 = 10 * SECOND;
 const DRAIN_TIME: Duration = Duration::from_millis(1);
 
 /// Loads this release's programs and switches the pinned links to them. Returns the programs, maps and attachments.
+/// Uses the `verified` programs instead of loading them again, unless there are pinned maps to take over.
 ///
 /// If the programs cannot be loaded or a map cannot be copied, the previous programs and maps stay in use. This
 /// function blocks, so do not call it on a tokio worker thread.
@@ -40,10 +42,14 @@ pub fn take_over(
     pins: &Pins,
     netns: &Netns,
     capacity: FlowCapacity,
+    verified: Option<VerifiedPrograms>,
 ) -> Result<(Programs, Maps, BTreeSet<Attachment>), DataplaneError> {
     pins.remove_replacements()?;
     let outdated = pins.outdated_maps();
-    let mut programs = Programs::load(pins, netns, capacity, &outdated)?;
+    let mut programs = match verified.filter(|_| !pins.has_maps()) {
+        Some(VerifiedPrograms { programs, .. }) => programs.pin_maps().map(|()| programs)?,
+        None => Programs::load(pins, netns, capacity, &outdated)?,
+    };
     let pinned = pins.attachments()?;
     let (conntrack, others): (Vec<&str>, Vec<&str>) =
         outdated.iter().partition(|name| map::FLOW_MAPS.contains(*name));

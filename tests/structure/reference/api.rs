@@ -19,7 +19,7 @@ use super::{doc_comment, page};
 use crate::sources::Sources;
 
 const SERVER: &str = "control/api/server/src";
-const TYPES: [&str; 11] = [
+const TYPES: [&str; 12] = [
     "control/api/types/src/certificate.rs",
     "control/api/types/src/map.rs",
     "control/api/types/src/mesh.rs",
@@ -27,6 +27,7 @@ const TYPES: [&str; 11] = [
     "control/api/types/src/mesh/rollout.rs",
     "control/api/types/src/mesh/stack.rs",
     "control/api/types/src/mesh/watch.rs",
+    "control/api/types/src/preflight.rs",
     "control/api/types/src/backup.rs",
     "control/api/types/src/policy.rs",
     "control/api/types/src/status.rs",

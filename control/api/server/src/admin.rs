@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub mod certificates;
+pub mod port_test;
 pub mod requests;
 pub mod swarm;
 pub mod upgrade;

@@ -59,6 +59,7 @@ use futures_util::future::OptionFuture;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 
+pub use self::admin::port_test;
 use self::backend::Backend;
 pub use self::docker::{engine, standalone};
 pub use self::http::socket;

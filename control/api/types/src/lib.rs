@@ -30,6 +30,7 @@ pub mod human;
 pub mod map;
 pub mod mesh;
 pub mod policy;
+pub mod preflight;
 pub mod route;
 pub mod status;
 pub mod user;

@@ -99,7 +99,7 @@ impl Daemon {
     async fn start_unlocked(&self, locked: Box<Locked>, keys: Keys) -> Result<(), DaemonError> {
         let Inner { config, state, api, .. } = &*self.inner;
         let membership = locked.membership.clone();
-        match ActiveNode::start(config, state, membership, keys, ManagerStart::Reopen, api).await {
+        match ActiveNode::start(config, state, membership, keys, ManagerStart::Reopen, api, None).await {
             Ok(member) => {
                 tracing::info!("manager unlocked");
                 self.set_status(Status::Active(Arc::new(member)));

@@ -35,6 +35,8 @@ pub struct NewCluster {
     pub identity: NodeIdentity,
     /// The first manager's record of its membership in the cluster.
     pub membership: Membership,
+    /// The cluster's VXLAN port.
+    pub data_path_port: u16,
     /// The store from the backup, or `None` for a new cluster. The transaction `first` is applied on top of this store.
     pub backup: Option<Store>,
     /// The transaction that initializes the store.
@@ -42,20 +44,28 @@ pub struct NewCluster {
 }
 
 impl NewCluster {
-    /// Generates the IDs, keys and join tokens of a new cluster. Fails if the requested spec is invalid, the runtime is
-    /// unavailable, or a certificate cannot be created.
-    pub fn new(config: &Config, request: InitRequest, addresses: &Addresses) -> Result<Self, DaemonError> {
+    /// Generates the IDs, keys and join tokens of a new cluster. Fails if the requested spec is invalid, or a
+    /// certificate cannot be created.
+    pub fn new(
+        config: &Config,
+        mut request: InitRequest,
+        addresses: &Addresses,
+    ) -> Result<Self, DaemonError> {
+        if let Some(port) = config.data_path_port.filter(|_| !request.has_data_path_port) {
+            request.spec.data_path_port = port;
+        }
+        let data_path_port = request.spec.data_path_port;
         let entropy = &mut SystemEntropy;
         let (cluster, node) = (ClusterId::new(entropy), NodeId::new(entropy));
         let authority = CertificateAuthority::create(cluster, SystemTime::now())?;
         let membership =
-            first_membership(node, cluster, addresses, NodeRuntime::resolve(request.runtime, config)?);
+            first_membership(node, cluster, addresses, NodeRuntime::select(request.runtime, config));
         let (validity, autolock) = (request.spec.certificate_life, request.spec.autolock);
         let unlock = UnlockKey::new(entropy);
         let first = first_transaction(config, request, &membership, &authority, &unlock)?;
         let trust = TrustBundle::single(authority.root().clone());
         let identity = own_identity(&authority, &membership, validity)?;
-        Ok(Self { trust, unlock, autolock, identity, membership, backup: None, first })
+        Ok(Self { trust, unlock, autolock, identity, membership, data_path_port, backup: None, first })
     }
 }
 
@@ -124,14 +134,10 @@ fn first_transaction(
     unlock: &UnlockKey,
 ) -> Result<Transaction, DaemonError> {
     let entropy = &mut SystemEntropy;
-    let mut spec = request.spec;
-    if let Some(port) = config.data_path_port.filter(|_| !request.has_data_path_port) {
-        spec.data_path_port = port;
-    }
     let node = first_node(config, membership, request.availability, authority);
     let cluster = InitCluster {
         id: membership.cluster,
-        spec,
+        spec: request.spec,
         trust: authority.root().pem().to_owned(),
         signer: authority.root().digest().0,
         signing_key: SecretString::new(authority.key_pem()),

@@ -18,10 +18,12 @@ use crate::error::DaemonError;
 use crate::join_client::{JoinClient, Joined};
 use crate::keys::Keys;
 use crate::manager_lifecycle::{self, ManagerPhase, ManagerStart};
+use crate::preflight::{self, Needs, Passed};
 use crate::runtime_choice::NodeRuntime;
 
-/// Maximum time that a join request waits for an admitted node to start its components. Loading the eBPF programs can
-/// take longer than [`JOIN_TIMEOUT`] on a busy host. The value matches `TimeoutStartSec` in meshd's systemd unit.
+/// Maximum time that a join request waits for the preflight, and for an admitted node to start its components. Loading
+/// the eBPF programs can take longer than [`JOIN_TIMEOUT`] on a busy host. The value matches
+/// `TimeoutStartSec` in meshd's systemd unit.
 const START_TIMEOUT: Duration = Duration::from_mins(5);
 
 impl Daemon {
@@ -34,7 +36,8 @@ impl Daemon {
     /// Returns [`DaemonError::JoinTimeout`] if a new node waits for the managers for 20 seconds, or does not
     /// start its components within 5 minutes. The join then continues in the background.
     ///
-    /// Also fails if the request is invalid, the node is already in a cluster, or a manager rejects the node.
+    /// Also fails if the request is invalid, the node is already in a cluster, the preflight fails, or a manager
+    /// rejects the node.
     pub async fn join(&self, request: JoinRequest) -> Result<Vec<String>, DaemonError> {
         let token: JoinToken = request.token.parse()?;
         let remotes: Vec<String> =
@@ -52,7 +55,7 @@ impl Daemon {
             remotes,
             token,
             listen_error: None,
-            runtime: NodeRuntime::resolve(request.runtime, &self.inner.config)?,
+            runtime: NodeRuntime::select(request.runtime, &self.inner.config),
             availability: request.availability,
             expired_identity: None,
         };
@@ -65,7 +68,7 @@ impl Daemon {
         let (outcome_tx, mut outcome) = tokio::sync::oneshot::channel();
         let daemon = self.clone();
         let (start_tx, start_rx) = tokio::sync::oneshot::channel();
-        let (restart_timeout, mut timeout) = watch::channel(JOIN_TIMEOUT);
+        let (restart_timeout, mut timeout) = watch::channel(START_TIMEOUT);
         let attempt = essential::spawn("join", async move {
             // Wait until `join` has set the daemon's status to `Joining`. Otherwise `Joining` could overwrite the final
             // status that this background task sets.
@@ -94,14 +97,23 @@ impl Daemon {
         }
     }
 
-    /// Requests admission, starts the node's components and waits for a session. Each value sent to `restart_timeout`
-    /// restarts the timeout of the waiting request with that duration.
+    /// Checks the machine, requests admission, starts the node's components and waits for a session. Each value sent
+    /// to `restart_timeout` restarts the timeout of the waiting request with that duration.
     async fn run(
         &self,
         join_client: JoinClient,
         listener: Result<TcpListener, DaemonError>,
         restart_timeout: &watch::Sender<Duration>,
     ) -> Result<Vec<String>, DaemonError> {
+        let Inner { config, state, api, .. } = &*self.inner;
+        let needs = Needs {
+            runtime: join_client.runtime,
+            listen: join_client.addresses.listen,
+            is_manager: false,
+            data_path_port: None,
+        };
+        let Passed { programs, warnings: host_warnings } = preflight::check(config, needs).await?;
+        restart_timeout.send_replace(JOIN_TIMEOUT);
         let daemon = self.clone();
         let admitted = join_client
             .run(move |message| {
@@ -123,12 +135,11 @@ impl Daemon {
             return Err(DaemonError::NotMember);
         }
         restart_timeout.send_replace(START_TIMEOUT);
-        let Inner { config, state, .. } = &*self.inner;
         state.clear_cluster()?;
         state.identity().save_trust(&trust)?;
         let keys = Keys::joined(state.identity(), identity)?;
         state.save(&membership)?;
-        match ActiveNode::start(config, state, membership, keys, manager, &self.inner.api).await {
+        match ActiveNode::start(config, state, membership, keys, manager, api, programs).await {
             Ok(member) => {
                 let member = Arc::new(member);
                 self.set_status(Status::Active(Arc::clone(&member)));
@@ -136,7 +147,7 @@ impl Daemon {
                 // Wait longer than the request does, so that the request reports a missing session as a timeout.
                 wait_for_session(&member, 2 * JOIN_TIMEOUT).await;
                 wait_for_manager_join(&member).await;
-                Ok(warnings)
+                Ok([host_warnings, warnings].concat())
             }
             Err(error) => {
                 active_node::clear(config, None).await;

@@ -45,7 +45,7 @@ impl Daemon {
         let backup = request.backup;
         let cluster = Arc::clone(backup.cluster().ok_or(DaemonError::NoCluster)?);
         let node = request.replaced_node.unwrap_or_else(|| NodeId::new(&mut SystemEntropy));
-        let runtime = NodeRuntime::resolve(request.runtime, &self.inner.config)?;
+        let runtime = NodeRuntime::select(request.runtime, &self.inner.config);
         if request.replaced_node.is_none() {
             let volumes = runtime.config(&self.inner.config).volumes().list().await.unwrap_or_default();
             let names: Vec<_> = volumes.into_iter().map(|volume| volume.spec.name).collect();
@@ -65,7 +65,17 @@ impl Daemon {
         check_managers_are_gone(&backup, &ReloadableTls::new(&identity, trust.clone())?).await?;
         tracing::warn!(cluster = %cluster.id, index = backup.index(), "restoring the cluster from a backup");
         let (unlock, autolock) = (cluster.unlock_key.expose().parse()?, cluster.spec.autolock);
-        Ok(NewCluster { trust, unlock, autolock, identity, membership, backup: Some(backup), first })
+        let data_path_port = cluster.spec.data_path_port;
+        Ok(NewCluster {
+            trust,
+            unlock,
+            autolock,
+            identity,
+            membership,
+            data_path_port,
+            backup: Some(backup),
+            first,
+        })
     }
 }
 

@@ -47,6 +47,7 @@ use async_trait::async_trait;
 use mesh_core::id::TaskId;
 use tokio::sync::mpsc;
 
+pub use self::cgroup::missing_controllers;
 pub use self::config::NativeConfig;
 pub use self::image::is_built_in;
 pub use self::images::NativeImages;

@@ -17,7 +17,7 @@ use super::route::Route;
 use super::route::Scope::{Filtered, OwnService, OwnStack, OwnTask, Public};
 use super::route::ServedBy::{Engine, Leader, TaskNode, ThisNode};
 use super::route::TaskOperation::{AnyState, Exec, Inspect, Remove, Running, Stop, Wait};
-use crate::admin::{backup, certificates, swarm, upgrade, users};
+use crate::admin::{backup, certificates, port_test, swarm, upgrade, users};
 use crate::backups;
 use crate::docker::containers::{self, archive, debug, exec, logs, port_forward, service_logs, stats};
 use crate::docker::engine::EngineRule::{
@@ -181,6 +181,8 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(GET, "/mesh/v1/counters", status::counters, ThisNode).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/flows", flows::of_node, ThisNode).endless(FOLLOW).open_to(Viewer).verbatim(),
     Route::new(GET, "/mesh/v1/paths", paths::list, ThisNode).open_to(Viewer).verbatim(),
+    Route::new(GET, "/mesh/v1/port-test", port_test::describe, ThisNode),
+    Route::new(POST, "/mesh/v1/port-test", port_test::run, ThisNode),
     Route::new(GET, "/mesh/v1/status", diagnostics::node_status, ThisNode),
     Route::new(GET, "/mesh/v1/diagnostics", diagnostics::node_diagnostics, ThisNode),
     Route::new(GET, "/mesh/v1/dns", dns::of_node, ThisNode),

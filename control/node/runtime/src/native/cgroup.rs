@@ -44,6 +44,11 @@ struct Hierarchies {
 }
 
 impl Hierarchies {
+    fn read() -> Result<Self, RuntimeError> {
+        let path = "/proc/self/mountinfo";
+        Self::parse(&fs::read_to_string(path).map_err(RuntimeError::io("read", path))?)
+    }
+
     /// Parses the text of `/proc/self/mountinfo` (proc(5)). Fails if no cgroup v2 hierarchy is mounted.
     fn parse(mountinfo: &str) -> Result<Self, RuntimeError> {
         let mut unified = None;
@@ -94,6 +99,15 @@ impl Hierarchies {
     }
 }
 
+/// Returns those of the controllers for task limits that no hierarchy offers. Fails if cgroup v2 is not mounted.
+pub fn missing_controllers() -> Result<Vec<&'static str>, RuntimeError> {
+    let hierarchies = Hierarchies::read()?;
+    let unified = fs::read_to_string(hierarchies.unified.join("cgroup.controllers")).unwrap_or_default();
+    let is_offered =
+        |name| unified.split_whitespace().any(|it| it == name) || hierarchies.legacy_mount(name).is_some();
+    Ok(["cpu", "memory", "pids"].into_iter().filter(|name| !is_offered(*name)).collect())
+}
+
 /// The cgroups of one node's tasks.
 #[derive(Debug, Clone)]
 pub struct Cgroups {
@@ -106,15 +120,13 @@ impl Cgroups {
     ///
     /// Fails if `prefix` is not a plain relative path, or if no cgroup v2 hierarchy is mounted.
     pub fn find(prefix: &str) -> Result<Self, RuntimeError> {
-        let path = "/proc/self/mountinfo";
-        let mountinfo = fs::read_to_string(path).map_err(RuntimeError::io("read", path))?;
         let plain = prefix.split('/').all(|part| !part.is_empty() && part != "." && part != "..");
         if !plain {
             let reason =
                 format!("{prefix:?} must be a relative path without empty, \".\" or \"..\" components");
             return Err(RuntimeError::Invalid { field: "cgroup prefix", reason });
         }
-        Ok(Self { hierarchies: Hierarchies::parse(&mountinfo)?, prefix: PathBuf::from(prefix) })
+        Ok(Self { hierarchies: Hierarchies::read()?, prefix: PathBuf::from(prefix) })
     }
 
     /// Returns the paths of the task's cgroup in all cgroup hierarchies. The directories may not exist yet.
