@@ -156,7 +156,7 @@ fn apt_hook_rejects_packages_with_services() {
 #[test]
 fn demo_and_test_stop_early_on_unsuitable_machine() {
     let stubs = TempDir::new().unwrap();
-    for name in ["cargo", "rustc", "sudo", "uname", "unshare", "findmnt"] {
+    for name in ["cargo", "rustc", "sudo", "unshare", "findmnt"] {
         symlink("/bin/false", stubs.path().join(name)).unwrap();
     }
     let path = format!("{}:{}", stubs.path().display(), env::var("PATH").unwrap());
@@ -166,7 +166,7 @@ fn demo_and_test_stop_early_on_unsuitable_machine() {
         let output = make.output().unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert!(!output.status.success() && !stderr.contains("setup"), "{stderr}");
-        assert!(["Rust 1.", "Linux 6.6", "make check"].iter().all(|hint| stderr.contains(hint)), "{stderr}");
+        assert!(["Rust 1.", "make check"].iter().all(|hint| stderr.contains(hint)), "{stderr}");
     }
 }
 
