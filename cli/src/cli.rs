@@ -257,6 +257,13 @@ async fn request(command: Command, target: &Target, output: &mut Output) -> Resu
     if let Command::Context(verb) = command {
         return context::run(verb, || target.context_name(), output).await;
     }
+    if matches!(&command, Command::Node(node::Verb::Add(args)) if args.init)
+        && (target.has_host_flag() || target.context.is_some() || target.node.is_some())
+    {
+        return Err(CliError::Usage(
+            "--init creates a cluster, so omit --host, --context and --node".to_owned(),
+        ));
+    }
     let endpoint = target.endpoint()?;
     let client = Client::new(endpoint.clone());
     match command {
@@ -319,14 +326,9 @@ impl Target {
     /// Returns the daemon to connect to. The order of precedence is `--node`, `--host` or `--context`, `MESH_HOST`,
     /// and the current context.
     fn endpoint(&self) -> Result<Endpoint, CliError> {
-        let is_flag = |variable: &str, value: Option<&OsStr>| {
-            value.is_some() && value != env::var_os(variable).as_deref()
-        };
-        let has_host_flag = is_flag("MESH_HOST", self.host.as_deref().map(OsStr::new))
-            || is_flag("MESH_CERT_PATH", self.cert_path.as_deref().map(Path::as_os_str));
         match (&self.node, &self.context, &self.host) {
             (Some(node), _, _) => Endpoint::new(&lab::host(&self.lab, node)?, None),
-            (_, Some(_), _) if has_host_flag => {
+            (_, Some(_), _) if self.has_host_flag() => {
                 Err(CliError::Usage("--context cannot be used with --host or --cert-path".to_owned()))
             }
             (_, None, Some(host)) => {
@@ -334,6 +336,15 @@ impl Target {
             }
             _ => ContextStore::of_user().endpoint(&self.context_name()?),
         }
+    }
+
+    /// Returns whether `--host` or `--cert-path` is on the command line, and not only in the environment.
+    fn has_host_flag(&self) -> bool {
+        let is_flag = |variable: &str, value: Option<&OsStr>| {
+            value.is_some() && value != env::var_os(variable).as_deref()
+        };
+        is_flag("MESH_HOST", self.host.as_deref().map(OsStr::new))
+            || is_flag("MESH_CERT_PATH", self.cert_path.as_deref().map(Path::as_os_str))
     }
 
     /// Returns the name of the context in use. As in Docker, an explicit address counts as the default context.

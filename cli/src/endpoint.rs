@@ -1,6 +1,7 @@
 //! The address of a daemon, and the three transports to it: a Unix socket, SSH, and TCP with mutual TLS.
 
-use std::io;
+use std::fmt;
+use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -42,13 +43,8 @@ pub struct Endpoint {
 #[derive(Debug, Clone)]
 enum Transport {
     Unix(PathBuf),
-    /// The arguments of the `ssh` program.
-    Ssh(Vec<String>),
-    Tls {
-        name: ServerName<'static>,
-        port: u16,
-        config: Arc<ClientConfig>,
-    },
+    Ssh(SshCommand),
+    Tls { name: ServerName<'static>, port: u16, config: Arc<ClientConfig> },
 }
 
 impl Endpoint {
@@ -59,7 +55,7 @@ impl Endpoint {
     pub fn new(host: &str, tls_files: Option<&[PathBuf; 3]>) -> Result<Self, CliError> {
         let invalid = |reason: &str| CliError::Usage(format!("invalid host {host:?}: {reason}"));
         let path = host.strip_prefix("unix://").unwrap_or(host);
-        let uri = host.parse::<Uri>().ok().filter(|uri| uri.query().is_none() && has_valid_port(uri));
+        let uri = parse_uri(host);
         let transport = match (uri.as_ref().and_then(|uri| Some((uri.scheme_str()?, uri))), tls_files) {
             (Some(("tcp", uri)), Some(files)) => {
                 let name = ServerName::try_from(host_name(uri).to_owned());
@@ -76,8 +72,10 @@ impl Endpoint {
                 ));
             }
             (_, Some(_)) => return Err(invalid("certificates can only be used with tcp://HOST[:PORT]")),
-            (Some(("ssh", uri)), None) => Transport::Ssh(
-                ssh_arguments(uri).ok_or_else(|| invalid("expected ssh://[USER@]HOST[:PORT][/SOCKET]"))?,
+            (Some(("ssh", _)), None) => Transport::Ssh(
+                SshTarget::parse(host)
+                    .and_then(|target| target.dial())
+                    .ok_or_else(|| invalid("expected ssh://[USER@]HOST[:PORT][/SOCKET]"))?,
             ),
             _ if path.starts_with('/') => {
                 return Ok(Self { host: format!("unix://{path}"), transport: Transport::Unix(path.into()) });
@@ -85,6 +83,11 @@ impl Endpoint {
             _ => return Err(invalid("expected unix:///PATH, ssh://[USER@]HOST or tcp://HOST[:PORT]")),
         };
         Ok(Self { host: host.to_owned(), transport })
+    }
+
+    /// Returns an endpoint whose connections are the standard input and output of `command`. Messages call it `host`.
+    pub fn through(host: String, command: SshCommand) -> Self {
+        Self { host, transport: Transport::Ssh(command) }
     }
 
     /// Returns the address in the format of `--host`.
@@ -105,7 +108,7 @@ impl Endpoint {
     async fn open(&self) -> io::Result<Box<dyn Stream>> {
         match &self.transport {
             Transport::Unix(path) => Ok(Box::new(UnixStream::connect(path).await?)),
-            Transport::Ssh(arguments) => Ok(Box::new(start_ssh(arguments)?)),
+            Transport::Ssh(command) => Ok(Box::new(start_ssh(command)?)),
             Transport::Tls { name, port, config } => {
                 let handshake = async {
                     let stream = TcpStream::connect((name.to_str().as_ref(), *port)).await?;
@@ -123,6 +126,10 @@ pub fn tls_files_in(dir: &Path) -> [PathBuf; 3] {
     TLS_FILES.map(|name| dir.join(name))
 }
 
+fn parse_uri(host: &str) -> Option<Uri> {
+    host.parse::<Uri>().ok().filter(|uri| uri.query().is_none() && has_valid_port(uri))
+}
+
 /// Returns the host of `uri`, without the brackets around an IPv6 address.
 fn host_name(uri: &Uri) -> &str {
     uri.host().unwrap_or_default().trim_matches(['[', ']'])
@@ -135,38 +142,79 @@ fn has_valid_port(uri: &Uri) -> bool {
     uri.port_u16().is_some() || authority.rsplit('@').next() == Some(host)
 }
 
-/// Returns the `ssh` arguments for running `meshctl system dial-stdio` on the host in `uri`.
-///
-/// Returns `None` if `uri` contains a password, or if the user or host name contains unsafe characters. SSH options
-/// such as `ProxyCommand` can pass these names to a shell.
-fn ssh_arguments(uri: &Uri) -> Option<Vec<String>> {
-    let is_plain = |text: &str, other: char| {
-        let is_allowed = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it) || it == other;
-        !text.is_empty() && !text.starts_with('-') && text.chars().all(is_allowed)
-    };
-    let user = uri.authority()?.as_str().rsplit_once('@').map(|(user, _)| user);
-    if !is_plain(host_name(uri), ':') || user.is_some_and(|user| !is_plain(user, '@')) {
-        return None;
+/// The parts of an `ssh://[USER@]HOST[:PORT][/SOCKET]` address.
+#[derive(Debug, Clone)]
+pub struct SshTarget {
+    /// The host name or IP address.
+    pub name: String,
+    user: Option<String>,
+    port: Option<u16>,
+    /// The daemon's socket, in the format of `--host`.
+    pub socket: Option<String>,
+}
+
+impl SshTarget {
+    /// Returns `None` if `host` is not an `ssh://` address, contains a password, or has unsafe characters in the user
+    /// or host name. SSH options such as `ProxyCommand` can pass these names to a shell.
+    pub fn parse(host: &str) -> Option<Self> {
+        let uri = parse_uri(host).filter(|uri| uri.scheme_str() == Some("ssh"))?;
+        let is_plain = |text: &str, other: char| {
+            let is_allowed = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it) || it == other;
+            !text.is_empty() && !text.starts_with('-') && text.chars().all(is_allowed)
+        };
+        let user = uri.authority()?.as_str().rsplit_once('@').map(|(user, _)| user);
+        if !is_plain(host_name(&uri), ':') || user.is_some_and(|user| !is_plain(user, '@')) {
+            return None;
+        }
+        Some(Self {
+            name: host_name(&uri).to_owned(),
+            user: user.map(str::to_owned),
+            port: uri.port_u16(),
+            socket: (!matches!(uri.path(), "" | "/")).then(|| format!("unix://{}", uri.path())),
+        })
     }
-    let socket = match uri.path() {
-        "" | "/" => String::new(),
-        path => format!("--host {} ", shlex::try_quote(&format!("unix://{path}")).ok()?),
-    };
-    let mut arguments = vec!["-T".to_owned(), format!("-oConnectTimeout={}", CONNECT_TIMEOUT.as_secs())];
-    arguments.extend(user.map(|user| format!("-l{user}")));
-    arguments.extend(uri.port_u16().map(|port| format!("-p{port}")));
-    arguments.extend([
-        "--".to_owned(),
-        host_name(uri).to_owned(),
-        format!("meshctl {socket}system dial-stdio"),
-    ]);
-    Some(arguments)
+
+    /// Returns the `ssh` arguments for running `command` in the user's login shell.
+    pub fn arguments(&self, command: String) -> Vec<String> {
+        let mut arguments = vec!["-T".to_owned(), format!("-oConnectTimeout={}", CONNECT_TIMEOUT.as_secs())];
+        arguments.extend(self.user.as_ref().map(|user| format!("-l{user}")));
+        arguments.extend(self.port.map(|port| format!("-p{port}")));
+        arguments.extend(["--".to_owned(), self.name.clone(), command]);
+        arguments
+    }
+
+    /// Returns the command that runs `meshctl system dial-stdio` on the host.
+    fn dial(&self) -> Option<SshCommand> {
+        let socket = match &self.socket {
+            Some(socket) => format!("--host {} ", shlex::try_quote(socket).ok()?),
+            None => String::new(),
+        };
+        Some(SshCommand {
+            arguments: self.arguments(format!("meshctl {socket}system dial-stdio")),
+            first_line: None,
+        })
+    }
+}
+
+/// An invocation of `ssh`.
+#[derive(Clone)]
+pub struct SshCommand {
+    pub arguments: Vec<String>,
+    /// A secret line that precedes all other input, such as sudo's password.
+    pub first_line: Option<String>,
+}
+
+impl fmt::Debug for SshCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SshCommand").field("arguments", &self.arguments).finish_non_exhaustive()
+    }
 }
 
 /// Starts `ssh`, and returns a socket that is connected to its standard input and output. The program prints its own
 /// errors and prompts, and exits when the socket is closed.
-fn start_ssh(arguments: &[String]) -> io::Result<UnixStream> {
-    let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+fn start_ssh(SshCommand { arguments, first_line }: &SshCommand) -> io::Result<UnixStream> {
+    let (mut ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+    ours.write_all(first_line.as_deref().unwrap_or_default().as_bytes())?;
     let theirs = OwnedFd::from(theirs);
     let started = Command::new("ssh").args(arguments).stdin(theirs.try_clone()?).stdout(theirs).spawn();
     started.map_err(|error| io::Error::other(format!("cannot run ssh: {error}")))?;
@@ -206,7 +254,7 @@ mod tests {
 
     fn ssh(host: &str) -> String {
         match Endpoint::new(host, None).unwrap().transport {
-            Transport::Ssh(arguments) => arguments[2..].join(" "),
+            Transport::Ssh(command) => command.arguments[2..].join(" "),
             other => panic!("{other:?}"),
         }
     }

@@ -84,7 +84,7 @@ debian_package() {
         control/daemon/packaging/dist --fast "$bin" "$target/test-dist"
         package=$(echo "$target"/test-dist/*.deb)
     fi
-    in_vm package "$package"
+    in_vm "$1" "$package"
 }
 
 # Installs a snapshot of the tree from a git URL, which ignores .cargo/config.toml and Cargo.lock, and tests the result.
@@ -97,7 +97,7 @@ cargo_install() {
     "${git[@]}" commit --quiet --allow-empty --message snapshot
     (cd / && cargo install --debug --force --git "file://$work/source.git" --root "$work" --target-dir "$work/target" \
         meshd meshctl)
-    with MESH_BIN="$work/bin" run_tests '' "test(/^host_libc::/) | ($(lab_filter docs::readme_ ingress::published_port_reaches))"
+    with MESH_BIN="$work/bin" run_tests '' "test(/^host_libc::/) | ($(lab_filter docs::{commands_to_add_,readme_} ingress::published_port_reaches))"
 }
 
 part lints lints
@@ -113,7 +113,7 @@ lab_part busy-cpu '' busy_cpu::
 lab_part failover '' failover:: linearizability:: lost_nodes:: manager_outage:: sessions::
 lab_part control-plane-faults '' control_plane_faults::
 lab_part clustered-software clients clustered_software::
-lab_part membership '' walk::
+lab_part membership '' node_add:: walk::
 tmpfs=false lab_part disks '' backup:: disks:: recovery:: state_files::
 tmpfs=false lab_part volumes '' volume
 tmpfs=false lab_part repository backup repository:: repository_storage::
@@ -157,6 +157,7 @@ part with-encryption with MESH_LAB_ENCRYPTION=on run_tests '' \
 
 part upgrade-to-next upgrade upgrade::upgrade_to_next next
 part upgrade-from-release upgrade_from_release
-part package debian_package
+part package debian_package package
+part fresh debian_package fresh
 part systemd in_vm systemd "${package:-$bin}"
 part cargo-install cargo_install

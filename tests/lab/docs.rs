@@ -57,9 +57,14 @@ fn run_on_two_machines(page: &str, heading: Option<&str>) {
     let mut token = String::new();
     for (prompt, command) in commands(page, heading) {
         let command = match prompt.as_str() {
+            // `node_add.rs` and `tests/vm/fresh.sh` test these commands.
+            "laptop" if command.starts_with("meshctl node add --init") => "meshctl swarm init".to_owned(),
+            "laptop" if command.starts_with("meshctl node add") => {
+                format!("meshctl -H unix://{} swarm join --token TOKEN 192.0.2.11", lab.socket(2).display())
+            }
             // In the documentation, the prompt `nodes` marks a command to run on every node. Run such a command only
             // once, because both test nodes share this machine's file system.
-            "nodes" | "node1" => command,
+            "laptop" | "nodes" | "node1" => command,
             "node2" => format!("MESH_HOST=unix://{} {command}", lab.socket(2).display()),
             "client" => format!("meshctl lab exec client -- {command}"),
             _ => panic!("{page}: unknown prompt {prompt:?} before {command:?}"),
@@ -92,8 +97,8 @@ fn uninstall_removes_only_installed_files() {
 }
 
 #[test]
-fn readme_commands_succeed() {
-    run_on_two_machines("README.md", Some("Quick start"));
+fn commands_to_add_node_by_hand_succeed() {
+    run_on_two_machines("docs/guides/add-nodes.md", Some("Add a node by hand"));
 }
 
 #[test]
@@ -141,7 +146,7 @@ fn secret_can_be_migrated_from_real_swarm_as_documented() {
     const PAGE: &str = "docs/migrating/swarm.md";
     let (lab, dir) = (Lab::native("migrate"), tempfile::tempdir().unwrap());
     let run = |script: &str| shell(&lab, dir.path(), script);
-    run(&script("docs/getting-started/requirements.md", None));
+    run(&script("docs/getting-started/requirements.md", Some("Network")));
 
     lab.start_default_engine(1);
     import_busybox(&lab, 1);

@@ -74,6 +74,7 @@ mod lost_nodes;
 mod manager_budgets;
 mod manager_outage;
 mod metrics;
+mod node_add;
 mod node_dns;
 mod observe;
 mod operate;

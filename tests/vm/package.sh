@@ -37,7 +37,7 @@ published_port_works() { [[ $(curl -fsS -m 10 --noproxy '*' http://192.0.2.11:80
 # The release workflow runs the same script on Ubuntu.
 release_check_passes() { quietly 'apt-get install -y ./mesh_*.deb && ./installed native'; }
 
-# Runs the README's commands for the first node. Only the timers are changed, because emulation is slow.
+# Runs the manual's commands for the first node. Only the timers are changed, because emulation is slow.
 quick_start_works() {
     local prompt command
     quick_start_commands >"$scratch/commands"
@@ -48,7 +48,7 @@ quick_start_works() {
         node*) quietly "timeout 600 ${command/--name/--health-interval 5m --health-timeout 1m --name}" ;;
         client*https:*) no_proxy='*' eventually ${command/192.0.2.12/192.0.2.11} ;;
         client*) no_proxy='*' ${command/192.0.2.12/192.0.2.11} | grep client=192.0.2.200: ;;
-        *) fail "unknown prompt in the README: $prompt" ;;
+        *) fail "unknown prompt: $prompt" ;;
         esac
     done 3<"$scratch/commands"
     on 1 'systemctl is-enabled --quiet meshd

@@ -65,7 +65,7 @@ init_ignores_docker_bridge() {
         systemctl stop meshd'
 }
 
-# Runs the README's commands on the machines that their prompts name. Only the timeouts are changed, because emulation
+# Runs the manual's commands on the machines that their prompts name. Only the timeouts are changed, because emulation
 # is slow.
 quick_start_works() {
     local prompt command token=''
@@ -83,7 +83,7 @@ quick_start_works() {
         node*) on "${prompt#node}" "timeout 300 ${command/--name/--quiet $slow_health --name} >/dev/null" ;;
         client*https:*) no_proxy='*' eventually $command ;;
         client*) no_proxy='*' $command | grep client=192.0.2.200: ;;
-        *) fail "unknown prompt in the README: $prompt" ;;
+        *) fail "unknown prompt: $prompt" ;;
         esac
     done 3<"$scratch/commands"
     on 1 'meshctl info | grep -i "runtime.*native"; test -e /sys/fs/cgroup/cgroup.controllers'

@@ -1,5 +1,6 @@
 //! The `meshctl node` command.
 
+mod add;
 mod inspect;
 mod ls;
 mod ps;
@@ -21,6 +22,8 @@ use crate::output::Output;
 /// Subcommands of `meshctl node`.
 #[derive(Debug, Subcommand)]
 pub enum Verb {
+    /// Install mesh on a machine over SSH, and add the machine to the swarm
+    Add(Box<add::AddArgs>),
     /// List nodes in the swarm
     #[command(alias = "list")]
     Ls(ls::LsArgs),
@@ -44,6 +47,7 @@ pub enum Verb {
 /// Runs the selected subcommand.
 pub async fn run(verb: Verb, client: &Client, output: &mut Output) -> Result<(), CliError> {
     match verb {
+        Verb::Add(args) => Box::pin(add::run(&args, client, output)).await,
         Verb::Ls(args) => ls::run(&args, client, output).await,
         Verb::Ps(args) => ps::run(&args, client, output).await,
         Verb::Inspect(args) => inspect::run(&args, client, output).await,

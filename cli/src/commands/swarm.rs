@@ -5,13 +5,14 @@ pub mod backup;
 mod ca;
 mod encryption;
 mod gateway;
-mod init;
+pub mod init;
 mod join;
-mod join_token;
+pub mod join_token;
 mod leave;
+pub mod node_flags;
 mod settings;
 mod unlock;
-mod unlock_key;
+pub mod unlock_key;
 mod update;
 mod upgrade;
 

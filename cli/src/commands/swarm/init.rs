@@ -6,6 +6,7 @@ use mesh_api::label::IPV6;
 use mesh_api::mesh::NewCluster;
 
 use super::join_token::join_command;
+use super::node_flags::NodeFlags;
 use super::settings::SettingFlags;
 use super::{encryption, unlock_key};
 use crate::client::Client;
@@ -19,28 +20,8 @@ use crate::output::text::plural;
     after_help = "Examples:\n  meshctl swarm init\n  meshctl swarm init --advertise-addr 192.0.2.11 --default-addr-pool 10.64.0.0/12\n  meshctl swarm init --gateway-subnet 172.29.0.0/18\n  meshctl swarm init --autolock --cert-expiry 720h\n  meshctl swarm init --encryption on --ipv6 on\n  meshctl swarm init --force-new-cluster --dry-run"
 )]
 pub struct InitArgs {
-    #[arg(help = "Advertised address (format: <ip|interface>[:port])")]
-    #[arg(long, value_name = "ADDRESS", default_value = "", hide_default_value = true)]
-    advertise_addr: String,
-    #[arg(help = "Listen address (format: <ip>[:port]) [default: 0.0.0.0:2377]")]
-    #[arg(long, value_name = "ADDRESS:PORT", default_value = "", hide_default_value = true)]
-    listen_addr: String,
-    /// Address or interface to use for data path traffic [default: the advertised address]
-    #[arg(long, value_name = "ADDRESS", default_value = "", hide_default_value = true)]
-    data_path_addr: String,
-    /// Port number to use for data path traffic (1024 - 49151) [default: 4789]
-    #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
-    data_path_port: u32,
-    /// Default address pool for overlay networks, in CIDR format (can be repeated) [default: 10.0.0.0/8, starting at
-    /// 10.248.0.0]
-    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
-    default_addr_pool: Vec<String>,
-    /// Default address pool subnet mask length
-    #[arg(long, value_name = "LENGTH", default_value_t = 24)]
-    default_addr_pool_mask_length: u32,
-    /// Availability of the node
-    #[arg(long, value_name = "AVAILABILITY", default_value = "active", value_parser = ["active", "pause", "drain"])]
-    availability: String,
+    #[command(flatten)]
+    node: NodeFlags,
     /// Force create a new cluster from the current state, after a majority of managers is permanently lost. Services,
     /// networks, join tokens and running tasks are kept. Only the address flags can be combined with this flag. Never
     /// restart the lost managers with their old state
@@ -49,28 +30,53 @@ pub struct InitArgs {
     /// Show what --force-new-cluster would keep and which managers it would drop, without changing anything
     #[arg(long, requires = "force_new_cluster")]
     dry_run: bool,
-    /// Container runtime for the tasks of this node. 'auto' selects docker if a Docker Engine is reachable, and native
-    /// otherwise [default: the value of meshd --runtime, or auto]
-    #[arg(long, value_name = "RUNTIME", value_parser = ["auto", "docker", "native"])]
-    runtime: Option<String>,
     #[command(flatten)]
-    settings: SettingFlags,
+    cluster: ClusterFlags,
+}
+
+/// Default length of the subnet mask of an overlay network, in bits.
+const MASK_LENGTH: u32 = 24;
+
+/// Flags for the settings of a new cluster.
+#[derive(Debug, Args)]
+pub struct ClusterFlags {
+    /// Port number to use for data path traffic (1024 - 49151) [default: 4789]
+    #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
+    pub data_path_port: u32,
+    /// Default address pool for overlay networks, in CIDR format (can be repeated) [default: 10.0.0.0/8, starting at
+    /// 10.248.0.0]
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    default_addr_pool: Vec<String>,
+    /// Default address pool subnet mask length
+    #[arg(long, value_name = "LENGTH", default_value_t = MASK_LENGTH)]
+    default_addr_pool_mask_length: u32,
+    #[command(flatten)]
+    pub settings: SettingFlags,
+}
+
+impl ClusterFlags {
+    /// Returns whether any flag differs from its default.
+    pub fn is_set(&self) -> bool {
+        self.data_path_port != 0
+            || !self.default_addr_pool.is_empty()
+            || self.default_addr_pool_mask_length != MASK_LENGTH
+            || !self.settings.is_empty()
+    }
 }
 
 /// Creates the cluster and prints instructions for joining it. With `--dry-run`, prints a preview of
 /// `--force-new-cluster` instead.
 pub async fn run(args: &InitArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    args.settings.check()?;
-    let request = request(args);
+    args.cluster.settings.check()?;
+    let request =
+        InitRequest { force_new_cluster: args.force_new_cluster, ..request(&args.node, &args.cluster) };
     if args.dry_run {
         return Ok(output.raw(&describe_preview(&client.preview_new_cluster(&request).await?))?);
     }
     let node = client.init(&request).await?;
     output.line(&format!("Swarm initialized: current node ({node}) is now a manager."))?;
     if !args.force_new_cluster {
-        let swarm = client.swarm().await?;
-        output.line(&encryption::describe_choice(&swarm.encryption, args.settings.encryption.is_some()))?;
-        output.line(describe_ipv6(&swarm.spec, args.settings.ipv6.is_some()))?;
+        describe_choices(&args.cluster, client, output).await?;
     }
     output.line("\nTo add a worker to this swarm, run the following command:\n")?;
     output.line(&format!("    {}", join_command(client, false).await?))?;
@@ -81,6 +87,17 @@ pub async fn run(args: &InitArgs, client: &Client, output: &mut Output) -> Resul
         unlock_key::show(client, output).await?;
     }
     Ok(())
+}
+
+/// Prints whether the new cluster has encryption and IPv6 turned on, and why.
+pub async fn describe_choices(
+    flags: &ClusterFlags,
+    client: &Client,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    let swarm = client.swarm().await?;
+    output.line(&encryption::describe_choice(&swarm.encryption, flags.settings.encryption.is_some()))?;
+    Ok(output.line(describe_ipv6(&swarm.spec, flags.settings.ipv6.is_some()))?)
 }
 
 fn describe_ipv6(spec: &SwarmSpec, is_requested: bool) -> &'static str {
@@ -96,21 +113,22 @@ fn describe_ipv6(spec: &SwarmSpec, is_requested: bool) -> &'static str {
     }
 }
 
-fn request(args: &InitArgs) -> InitRequest {
+/// Returns the request that creates a cluster.
+pub fn request(node: &NodeFlags, cluster: &ClusterFlags) -> InitRequest {
     let mut spec = SwarmSpec::default();
-    args.settings.apply(&mut spec);
+    cluster.settings.apply(&mut spec);
     InitRequest {
-        listen_addr: args.listen_addr.clone(),
-        advertise_addr: args.advertise_addr.clone(),
-        data_path_addr: args.data_path_addr.clone(),
-        data_path_port: args.data_path_port,
-        force_new_cluster: args.force_new_cluster,
+        listen_addr: node.listen_addr.clone(),
+        advertise_addr: node.advertise_addr.clone(),
+        data_path_addr: node.data_path_addr.clone(),
+        data_path_port: cluster.data_path_port,
+        force_new_cluster: false,
         spec,
-        auto_lock_managers: args.settings.autolock() == Some(true),
-        availability: args.availability.clone(),
-        default_addr_pool: args.default_addr_pool.clone(),
-        subnet_size: args.default_addr_pool_mask_length,
-        runtime: args.runtime.clone().unwrap_or_default(),
+        auto_lock_managers: cluster.settings.autolock() == Some(true),
+        availability: node.availability.clone(),
+        default_addr_pool: cluster.default_addr_pool.clone(),
+        subnet_size: cluster.default_addr_pool_mask_length,
+        runtime: node.runtime.clone().unwrap_or_default(),
     }
 }
 

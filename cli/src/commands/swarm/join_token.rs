@@ -48,7 +48,8 @@ pub async fn run(args: &JoinTokenArgs, client: &Client, output: &mut Output) -> 
     Ok(output.line(&format!("    {}\n", join_command(client, manager).await?))?)
 }
 
-async fn token(client: &Client, manager: bool) -> Result<String, CliError> {
+/// Returns the join token for a manager or a worker.
+pub async fn token(client: &Client, manager: bool) -> Result<String, CliError> {
     let tokens = client.swarm().await?.join_tokens.ok_or_else(|| {
         CliError::Failed("permission denied: reading join tokens requires the admin role".to_owned())
     })?;
