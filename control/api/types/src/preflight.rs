@@ -28,7 +28,9 @@ pub struct PreflightReport {
 pub struct PreflightFinding {
     /// Whether the machine cannot be a node. Otherwise the finding is a warning.
     pub is_failure: bool,
+    /// A description of the unmet requirement.
     pub problem: String,
+    /// The action that resolves the problem.
     pub remedy: String,
     /// The program whose installation would resolve the finding, such as `runc`.
     pub missing_program: Option<String>,
@@ -44,8 +46,10 @@ impl fmt::Display for PreflightFinding {
 /// The identity of a machine that is in a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
+    /// The ID of the machine's node.
     #[serde(rename = "NodeID")]
     pub node_id: String,
+    /// The ID of the machine's cluster.
     #[serde(rename = "ClusterID")]
     pub cluster_id: String,
 }
@@ -64,7 +68,9 @@ pub struct NodeAddresses {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ManagerPorts {
+    /// The manager's hostname.
     pub hostname: String,
+    /// The manager's `NodeAddresses`.
     pub addresses: NodeAddresses,
     /// The UDP ports that the cluster uses between nodes.
     pub udp_ports: Vec<u16>,
@@ -92,7 +98,7 @@ pub struct PortTest {
 pub struct PortTestResult {
     /// The reason why the TCP connection to the other machine failed.
     pub connect_error: Option<String>,
-    /// The first datagram from the other machine at each UDP port.
+    /// One `Arrival` for each UDP port that a datagram from the other machine has reached.
     pub arrivals: Vec<Arrival>,
 }
 
