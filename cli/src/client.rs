@@ -36,14 +36,13 @@ pub struct ImageOptions {
 
 impl ImageOptions {
     /// Returns the image options for `spec`. If `with_registry_auth` is set, includes any credentials that the user has
-    /// stored for the image's registry.
-    pub fn new(spec: &ServiceSpec, with_registry_auth: bool, no_resolve: bool) -> Self {
+    /// stored for the image's registry, and fails if they cannot be read.
+    pub fn new(spec: &ServiceSpec, with_registry_auth: bool, no_resolve: bool) -> Result<Self, CliError> {
         let container = spec.task_template.container_spec.as_ref().filter(|_| with_registry_auth);
-        Self {
-            login: container.and_then(|it| ConfigFile::of_user().find(&it.image)),
-            no_resolve,
-            refresh: false,
-        }
+        let login = container.map(|it| ConfigFile::of_user().find(&it.image)).transpose();
+        let login =
+            login.map_err(|error| CliError::Failed(format!("cannot use --with-registry-auth: {error}")))?;
+        Ok(Self { login: login.flatten(), no_resolve, refresh: false })
     }
 
     /// Returns the query parameters for these options, preceded by `separator`, or an empty string for the defaults.

@@ -56,8 +56,10 @@ impl Registry {
         file("config.yml", settings.to_string());
         fs::copy(path("cert.pem"), trusted.join("ca.crt")).unwrap();
         let log = File::create(path("log")).unwrap();
+        let requests = File::create(path("requests")).unwrap();
         let serve = || {
-            Command::new("docker-registry").arg("serve").arg(path("config.yml")).stderr(log).spawn().unwrap()
+            let mut command = Command::new("docker-registry");
+            command.arg("serve").arg(path("config.yml")).stdout(requests).stderr(log).spawn().unwrap()
         };
         let process = lab.client(serve);
         let registry = Self { dir, address, process, trusted };
@@ -80,6 +82,13 @@ impl Registry {
             .arg(self.dir.path().join("cert.pem"));
         let ran = CmdOutput::from(command.args(more).arg(url).output().unwrap());
         if ran.code == 0 { Ok(ran.stdout) } else { Err(ran.stderr) }
+    }
+
+    /// Returns the number of successful requests with `method` for a manifest so far.
+    fn manifest_requests(&self, method: &str) -> usize {
+        let log = fs::read_to_string(self.dir.path().join("requests")).unwrap();
+        let request = format!("\"{method} /v2/app/manifests/");
+        log.lines().filter(|line| line.contains(&request) && line.contains("\" 200 ")).count()
     }
 
     /// Uploads a file as a blob and returns its descriptor (digest and size).
@@ -198,6 +207,47 @@ fn private_image_is_pulled_with_user_credentials() {
     assert!(missing.stderr.contains("app:2 not found: manifest unknown"), "{missing:?}");
     assert!(ctl(&["logout", &registry.address]).ok().starts_with("Removing login credentials"));
     ctl(&["service", "rm", "web"]).ok();
+}
+
+#[test]
+#[ignore = "slow"]
+fn deployment_costs_no_pull_and_private_image_outlives_its_registry() {
+    let lab = Lab::up("pulls", 2);
+    let registry = Registry::start(&lab);
+    let dir = registry.dir.path();
+    let ctl = |line: &str| {
+        let mut command = Command::new(bin().join("meshctl"));
+        command.current_dir(dir).env("DOCKER_CONFIG", dir.join("home"));
+        command.arg("-H").arg(format!("unix://{}", lab.socket(1).display())).args(line.split(' '));
+        CmdOutput::from(command.output().unwrap()).ok()
+    };
+    let image = format!("{}/app:1", registry.address);
+    let service = json!({"image": image, "deploy": {"placement": {"constraints": ["node.hostname==n2"]}}});
+    fs::write(dir.join("compose.yaml"), json!({"services": {"a": service, "b": service}}).to_string())
+        .unwrap();
+    ctl(&format!("login -u {USER} -p {PASSWORD} {}", registry.address));
+
+    // The tag that a manager has pulled must not outrank the registry's newer image.
+    lab.client(|| registry.push_image("1", "old"));
+    ctl(&format!("image pull {image}"));
+    lab.client(|| registry.push_image("1", "new"));
+    ctl("stack deploy --with-registry-auth shop");
+    let version = |task: &str| ctl(&format!("exec {task} whoami get http://127.0.0.1/"));
+    assert!(version("shop_a.1").contains("version=new"));
+
+    let count = || ["GET", "HEAD"].map(|method| registry.manifest_requests(method));
+    let [gets, heads] = count();
+    ctl("stack deploy --with-registry-auth shop");
+    lab.wait("the registry to log the lookup", || (count()[1] > heads).then_some(()));
+    assert_eq!(count(), [gets, heads + 1]);
+
+    wait_for_log(&lab, 1, "stored a spare copy", &image);
+    drop(registry);
+    lab.fault(&["crash", "n2"]);
+    lab.ctl(&["service", "update", "--constraint-rm", "node.hostname==n2", "shop_a"]).ok();
+    assert!(
+        lab.ctl(&["exec", "shop_a.1", "whoami", "get", "http://127.0.0.1/"]).ok().contains("version=new")
+    );
 }
 
 #[test]

@@ -3,12 +3,12 @@
 use clap::Args;
 use mesh_api::engine::ErrorCode;
 use mesh_api::engine::container::ExecCreated;
-use mesh_login::ConfigFile;
 use serde_json::Value;
 
 use super::exec;
 use super::process::ProcessFlags;
 use crate::client::{Client, percent_encode};
+use crate::commands::login;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::terminal;
@@ -59,7 +59,7 @@ pub async fn run(args: &DebugArgs, client: &Client, output: &mut Output) -> Resu
     let created: ExecCreated = match http.post(&path("debug"), &command).await {
         Err(error) if error.code() == Some(ErrorCode::NoSuchImage) => {
             output.note(&format!("Fetching image '{image}' for the node of {task}"));
-            let login = ConfigFile::of_user().find(image);
+            let login = login::find_or_warn(image, output);
             let fetched =
                 http.post_with_login::<Value>(&path("debug-image"), &Value::Null, login.as_ref()).await;
             fetched.map_err(|error| {

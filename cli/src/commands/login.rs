@@ -68,3 +68,11 @@ pub fn log_out(args: &LogoutArgs, output: &mut Output) -> Result<(), CliError> {
     let done = if known { "Removing login credentials for" } else { "Not logged in to" };
     Ok(output.line(&format!("{done} {}", args.server))?)
 }
+
+/// Returns the user's login for the registry of `image`. Warns if it cannot be read, because the image may be public.
+pub fn find_or_warn(image: &str, output: &mut Output) -> Option<Login> {
+    ConfigFile::of_user().find(image).unwrap_or_else(|error| {
+        output.note(&format!("warning: {error}; continuing without a login"));
+        None
+    })
+}

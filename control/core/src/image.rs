@@ -1,5 +1,7 @@
 //! Validation, normalisation and matching of image references.
 
+pub mod source;
+
 /// Maximum length of an image reference, in bytes.
 const REFERENCE_MAX: usize = 512;
 
@@ -28,6 +30,12 @@ pub fn normalize(text: &str) -> Result<String, ImageError> {
         (true, None, None) => Ok(format!("{text}:latest")),
         (true, ..) => Ok(text.to_owned()),
     }
+}
+
+/// Returns `reference` without a prefix that names Docker Hub. Image stores list their images in this form.
+pub fn familiar(reference: &str) -> &str {
+    let prefixes = ["docker.io/library/", "index.docker.io/library/", "docker.io/", "index.docker.io/"];
+    prefixes.iter().find_map(|prefix| reference.strip_prefix(prefix)).unwrap_or(reference)
 }
 
 /// Returns whether `reference` identifies `image`. `image` has the form `NAME:TAG[@ID]`. `reference` may be a name with

@@ -1,16 +1,16 @@
-//! Keeps a spare copy on this manager of each image that a service or a rollback needs and that no registry can supply.
-//! `docs/reference/images.md` describes it for users.
+//! Keeps a spare copy on this manager of each image that a service or a rollback needs and that no registry supplies
+//! without a login. `docs/reference/images.md` describes it for users.
 //!
 //! Every manager runs an [`ImageKeeper`] on its own copy of the store. The leader only locates and relays the images
 //! (`mesh_manager::rpc_services::images`). The pure functions in [`plan`] decide what to copy and what to give up.
 
 mod plan;
+mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use mesh_agent::host::image_gc::FetchedImages;
 use mesh_agent::host::pressure::Disk;
 use mesh_agent::tasks::image_fetcher::ImageFetcher;
@@ -21,14 +21,14 @@ use mesh_raft::Raft;
 use mesh_rpc::proto::images_client::ImagesClient;
 use mesh_rpc::proto::{ImageReferences, LocatedImage};
 use mesh_runtime::error::RuntimeError;
-use mesh_runtime::images::registries::{Login, look_up, may_be_local};
-use mesh_runtime::images::{Images, Summary, normalize};
+use mesh_runtime::images::{Images, Summary};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 use tonic::transport::Channel;
 
 use self::plan::{Candidate, Need, Presence, Space, Step};
+use self::sources::Registries;
 use crate::config::Config;
 use crate::manager_lifecycle::ManagerPhase;
 use crate::state::{Membership, StateDir};
@@ -40,7 +40,7 @@ const SETTLE_DELAY: Duration = Duration::from_millis(500);
 /// Delay after a first failure. It doubles with each failure for the same image, up to [`RETRY_DELAY_MAX`].
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_mins(30);
-/// Timeout for the leader to locate images, and for a registry to look one up.
+/// Timeout for the leader to locate images.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The reason that is reported for an image that does not fit on the disk.
@@ -92,8 +92,9 @@ struct Memory {
     needs: Vec<Need>,
     /// The nodes that are up.
     nodes: Vec<NodeId>,
-    /// The needed references that have a registry's digest. They are not looked up again.
-    in_registry: BTreeSet<String>,
+    /// The time at which the needs or the nodes last changed.
+    changed_at: Option<Instant>,
+    registries: Registries,
     deferred: BTreeMap<String, Deferral>,
 }
 
@@ -107,10 +108,18 @@ impl Memory {
             return false;
         }
         let needed: BTreeSet<_> = needs.iter().map(|need| &need.reference).collect();
-        self.in_registry.retain(|reference| nodes == self.nodes && needed.contains(reference));
+        self.registries.retain(|reference| nodes == self.nodes && needed.contains(reference));
         self.deferred.clear();
+        self.changed_at = Some(Instant::now());
         (self.needs, self.nodes) = (needs, nodes);
         true
+    }
+
+    /// Returns the needed references that are not `stored` on this node, and that may need a spare copy.
+    fn missing<'a>(&'a self, stored: &'a [Summary]) -> impl Iterator<Item = &'a str> {
+        let references = self.needs.iter().map(|need| need.reference.as_str());
+        references
+            .filter(|it| !self.registries.is_public(it) && !stored.iter().any(|image| image.is_named(it)))
     }
 
     fn deferral(&self, reference: &str) -> Option<&Deferral> {
@@ -137,56 +146,6 @@ fn is_relevant(change: &Change) -> bool {
         Change::Revision(_) => true,
         _ => false,
     }
-}
-
-/// Returns the pinned images of current specs that are neither `stored` on this node, `located` on another, nor in their
-/// registry. Records the images that a registry has in `memory`.
-async fn find_lost(
-    stored: &[Summary],
-    located: &[LocatedImage],
-    memory: &mut Memory,
-    store: &Store,
-) -> Vec<Shortfall> {
-    let is_absent = |reference: &String| {
-        reference.contains('@')
-            && !memory.in_registry.contains(reference)
-            && !stored.iter().any(|image| image.is_named(reference))
-            && located.iter().all(|it| it.reference != *reference)
-    };
-    let mut lookups = BTreeMap::new();
-    // `memory.needs` can be older than the store, and only its images have been located.
-    let absent = memory.needs.iter().map(|need| &need.reference).filter(|it| is_absent(it));
-    for reference in absent {
-        let mut specs = store.services().map(|it| &it.spec);
-        if let Some(spec) =
-            specs.find(|it| normalize(&it.task.container.image).is_ok_and(|it| it == *reference))
-        {
-            lookups.insert(reference.clone(), Login::from_stored(spec.registry_login.expose()));
-        }
-    }
-    let results =
-        join_all(lookups.iter().map(|(it, login)| look_up(it, login.clone(), LOCATE_TIMEOUT))).await;
-    let mut lost = Vec::new();
-    for (reference, result) in lookups.into_keys().zip(results) {
-        match result {
-            Ok(_) => drop(memory.in_registry.insert(reference)),
-            Err(RuntimeError::Registry(error)) if may_be_local(&reference, &error) => lost.push(Shortfall {
-                is_critical: true,
-                message: format!(
-                    "no node that is up has image {reference}, and no registry supplies it: {error}"
-                ),
-                next: "start the node that has the image, load the image again, or deploy a new build",
-            }),
-            Err(error) => lost.push(Shortfall {
-                is_critical: false,
-                message: format!(
-                    "no node that is up has image {reference}, and its registry cannot be asked: {error}"
-                ),
-                next: "repair the registry or the service's login, or start the node that has the image",
-            }),
-        }
-    }
-    lost
 }
 
 impl ImageKeeper {
@@ -247,7 +206,7 @@ impl ImageKeeper {
 
     /// Copies or removes at most one image. Returns the delay until the next check.
     async fn check(&self, memory: &mut Memory, raft: &Raft) -> Result<Duration, KeepError> {
-        let is_local = |need: &Need| !memory.in_registry.contains(&need.reference);
+        let is_local = |need: &Need| !memory.registries.is_public(&need.reference);
         if !memory.needs.iter().any(is_local) && self.fetched.ids().await?.is_empty() {
             self.shortfalls.send_replace(Vec::new());
             return Ok(INTERVAL_MAX);
@@ -271,17 +230,27 @@ impl ImageKeeper {
             return Ok(Duration::ZERO);
         }
         let store = raft.store();
+        let is_absent = |reference: &&str| located.iter().all(|it| it.reference != *reference);
+        let absent: Vec<_> = memory.missing(&stored).filter(is_absent).map(str::to_owned).collect();
         // Only the leader reports a lost image, so that the cluster has one problem for it.
         let is_leader = raft.status().borrow().is_leader();
         let lost = if is_leader && !is_incomplete {
-            find_lost(&stored, &located, memory, &store).await
+            memory.registries.find_lost(&absent, &store).await
         } else {
             Vec::new()
         };
         self.report(&candidates, &located, lost, memory, &store);
         let retries = candidates.iter().filter_map(|it| memory.deferral(&it.reference));
         let retries = retries.map(|deferral| deferral.until.saturating_duration_since(Instant::now()));
-        Ok(retries.chain(is_incomplete.then_some(RETRY_DELAY)).fold(INTERVAL_MAX, Duration::min))
+        // A node is probably pulling the image of a new spec. The delay doubles with each check that finds no copy.
+        let is_awaited = memory
+            .missing(&stored)
+            .any(|reference| located.iter().all(|it| it.reference != reference || it.node_ids.is_empty()));
+        let awaited = memory.changed_at.filter(|_| is_awaited).map(|at| at.elapsed().max(RETRY_DELAY));
+        Ok(retries
+            .chain(awaited)
+            .chain(is_incomplete.then_some(RETRY_DELAY))
+            .fold(INTERVAL_MAX, Duration::min))
     }
 
     /// Looks up the needed images that are not in `stored`. Returns those that another node has, and whether a node
@@ -291,11 +260,7 @@ impl ImageKeeper {
         memory: &mut Memory,
         stored: &[Summary],
     ) -> Result<(Vec<LocatedImage>, bool), KeepError> {
-        let is_missing = |reference: &String| {
-            !memory.in_registry.contains(reference) && !stored.iter().any(|image| image.is_named(reference))
-        };
-        let references: Vec<_> =
-            memory.needs.iter().map(|it| it.reference.clone()).filter(is_missing).collect();
+        let references: Vec<_> = memory.missing(stored).map(str::to_owned).collect();
         let wanted = references.len();
         if wanted == 0 {
             return Ok((Vec::new(), false));
@@ -307,12 +272,9 @@ impl ImageKeeper {
         };
         let response = timeout(LOCATE_TIMEOUT, call).await;
         let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
-        let found = response.map_err(KeepError::Leader)?.into_inner();
+        let mut found = response.map_err(KeepError::Leader)?.into_inner();
         let is_incomplete = found.is_incomplete && found.images.len() < wanted;
-        let pulled = found.images.iter().filter(|it| it.is_from_registry);
-        // A tag can move to a loaded image at any time, so only a digest is remembered.
-        let pinned = pulled.map(|it| it.reference.clone()).filter(|it| it.contains('@'));
-        memory.in_registry.extend(pinned.filter(|_| !found.is_incomplete));
+        memory.registries.confirm(&mut found.images).await;
         Ok((found.images, is_incomplete))
     }
 
@@ -354,7 +316,7 @@ impl ImageKeeper {
             let names = names.map(|node| node.description.hostname.as_str()).collect::<Vec<_>>().join(", ");
             let reason = memory.deferral(reference).map_or(NO_SPACE, |deferral| &deferral.reason);
             let message = format!(
-                "cannot keep a spare copy of image {reference}, which is in no registry and only on {names}: {reason}"
+                "cannot keep a spare copy of image {reference}, which no registry supplies without a login and which is only on {names}: {reason}"
             );
             Some(Shortfall {
                 is_critical: holders.len() == 1,

@@ -2,9 +2,9 @@
 
 use clap::Args;
 use mesh_api::engine::image::Progress;
-use mesh_login::ConfigFile;
 
 use crate::client::Client;
+use crate::commands::login;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::output::progress::Screen;
@@ -33,7 +33,7 @@ pub async fn run(args: &PullArgs, client: &Client, output: &mut Output) -> Resul
 /// Pulls an image on the connected node with the user's stored registry credentials. Shows the progress unless `quiet`
 /// is set.
 pub async fn fetch(name: &str, quiet: bool, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let login = ConfigFile::of_user().find(name);
+    let login = login::find_or_warn(name, output);
     let mut lines = client.pull_image(name, login.as_ref()).await?;
     let mut screen = (output.interactive && !quiet).then(Screen::default);
     let mut shown: Vec<(String, String)> = Vec::new();

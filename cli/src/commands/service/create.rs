@@ -48,7 +48,7 @@ pub struct CreateArgs {
 pub async fn run(args: &CreateArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let mut spec = spec(args)?;
     args.secrets_configs.apply(&mut spec, client).await?;
-    let created = client.create_service(&spec, &args.spec.image_options(&spec)).await?;
+    let created = client.create_service(&spec, &args.spec.image_options(&spec)?).await?;
     let id = created.id;
     created.warnings.iter().flatten().for_each(|warning| output.note(warning));
     output.line(&id)?;

@@ -83,7 +83,7 @@ impl SpecFlags {
     }
 
     /// Returns the settings of `--with-registry-auth` and `--no-resolve-image` for the image in `spec`.
-    pub fn image_options(&self, spec: &ServiceSpec) -> ImageOptions {
+    pub fn image_options(&self, spec: &ServiceSpec) -> Result<ImageOptions, CliError> {
         ImageOptions::new(spec, self.with_registry_auth, self.no_resolve_image)
     }
 

@@ -68,7 +68,7 @@ pub async fn run(args: &UpdateArgs, client: &Client, output: &mut Output) -> Res
     let mut spec = service.spec.clone();
     apply(args, &mut spec, &network_ids(args, client).await?)?;
     args.secrets_configs.apply(&mut spec, client).await?;
-    let image = ImageOptions { refresh: args.image.is_some(), ..args.spec.image_options(&spec) };
+    let image = ImageOptions { refresh: args.image.is_some(), ..args.spec.image_options(&spec)? };
     if args.rollback {
         return if spec == service.spec {
             rollback::roll_back(&service, name, args.wait, image.no_resolve, client, output).await

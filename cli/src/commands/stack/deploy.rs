@@ -36,8 +36,11 @@ pub struct DeployArgs {
 pub async fn run(args: &DeployArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let deployment = Deployment::read(&args.stack, client, output).await?;
     let Deployment { name, stack, pruned, images, status, .. } = &deployment;
-    let request = deployment.request(&args.stack);
+    let mut request = deployment.request(&args.stack);
     let plan = deployment.plan(&request, client).await?;
+    for (service, lookup) in &mut request.images {
+        lookup.planned_digest = plan.registry_digests.get(service).cloned();
+    }
     let blocked = find_blocked(&plan, pruned, client, output).await;
     confirm(blocked, args.confirm_blocking, "correct the files", output)?;
     let fills = directories::choose_fills(stack, args.stack.fill_volumes, output)?;

@@ -217,12 +217,14 @@ impl Deployment {
             {
                 image(spec).clone_from(&current.image);
             }
-            let login = ImageOptions::new(spec, flags.with_registry_auth, false).login;
+            let login = ImageOptions::new(spec, flags.with_registry_auth, false)?.login;
             let lookup = ImageLookup {
                 resolve: resolve != ResolveImage::Never,
                 refresh: resolve == ResolveImage::Always,
                 assume_available: default == ResolveImage::Never,
                 registry_auth: login.map(|login| Base64(login.to_header())),
+                prefer_registry: self.stack.pull_policies.get(&spec.name) == Some(&ResolveImage::Always),
+                planned_digest: None,
             };
             self.lookups.insert(spec.name.clone(), lookup);
         }

@@ -2,6 +2,7 @@
 //!
 //! The handlers in [`objects`] need only the cluster. The others also use this node's containers, images or volumes.
 
+pub mod built_images;
 pub mod containers;
 pub mod disk_usage;
 pub mod engine;

@@ -161,6 +161,7 @@ fn registry_status(error: &RegistryError) -> StatusCode {
         RegistryError::Login { .. } => StatusCode::UNAUTHORIZED,
         RegistryError::Unreachable { .. }
         | RegistryError::Refused { .. }
+        | RegistryError::Limited { .. }
         | RegistryError::Broken { .. }
         | RegistryError::Engine { .. } => StatusCode::BAD_GATEWAY,
         RegistryError::Image(error) => image_status(error),

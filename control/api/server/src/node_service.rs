@@ -322,9 +322,15 @@ impl Node for NodeService {
             self.docker.backend.images().inspect(&request.get_ref().reference).await.map_err(failed)?;
         let collectable = self.docker.backend.fetched_images().get(&details.summary).await.is_some();
         let layers = details.summary.layers.iter().map(|(digest, _)| digest.to_string()).collect();
-        let image = images::describe(details);
-        let (id, created, size) = (image.id, image.created, image.size);
-        Ok(Response::new(ImageDescription { id, created, layers, size, collectable }))
+        let stored = images::stored(details.summary);
+        Ok(Response::new(ImageDescription {
+            id: stored.id.clone(),
+            created: stored.created.clone(),
+            layers,
+            size: stored.size,
+            collectable,
+            stored: Some(stored),
+        }))
     }
 
     async fn list_images(&self, _: Request<Done>) -> Reply<StoredImages> {

@@ -14,6 +14,7 @@ pub mod descriptors;
 pub mod entropy;
 pub mod envelope;
 pub mod error;
+pub mod images;
 pub mod known_managers;
 pub mod listener;
 pub mod priority;

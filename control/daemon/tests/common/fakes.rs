@@ -138,7 +138,7 @@ impl FakeRuntime {
         *self.fault.lock().unwrap() = fault;
     }
 
-    fn check_fault(&self) -> Result<(), RuntimeError> {
+    pub fn check_fault(&self) -> Result<(), RuntimeError> {
         match *self.fault.lock().unwrap() {
             Some(Fault::NoDescriptors) => {
                 let source = std::io::Error::from_raw_os_error(nix::libc::EMFILE);

@@ -125,7 +125,13 @@ impl Images for FakeImages {
     }
 
     async fn inspect(&self, _: &str) -> Result<Details, RuntimeError> {
-        no_such_image()
+        if self.runtime.check_fault().is_err() {
+            return no_such_image();
+        }
+        let (references, digests, unproven, created, size, layers, labels) = Default::default();
+        let summary =
+            Summary { id: Digest::of(b""), references, digests, unproven, created, size, layers, labels };
+        Ok(Details { summary, document: serde_json::Value::Null })
     }
 
     async fn load(&self, _: Receiver) -> Result<Vec<Loaded>, RuntimeError> {

@@ -52,5 +52,6 @@ pub use self::load::Loaded;
 pub use self::manifest::Descriptor;
 pub use self::manifest_chain::{Followed, ManifestChain};
 pub use self::pulled::PulledImage;
-pub use self::store::{Details, Image, Store, Summary, normalize};
+pub use self::save::manifest_entries;
+pub use self::store::{Details, Image, Store, Summary, normalize, with_digest};
 pub use self::writer::{InUse, Removal, Removed, UseLock, Writer};

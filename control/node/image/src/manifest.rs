@@ -115,6 +115,19 @@ struct Index {
     manifests: Vec<Descriptor>,
 }
 
+impl Index {
+    /// Returns the entries for this machine's platform. Of the variants of one image, only the preferred one remains.
+    fn runnable(&self) -> impl Iterator<Item = &Descriptor> {
+        let fitting = self.manifests.iter().filter(|descriptor| descriptor.matches_platform());
+        fitting.clone().filter(move |own| {
+            let is_better = |other: &Descriptor| {
+                other.preference() < own.preference() && other.references() == own.references()
+            };
+            own.platform.is_none() || !fitting.clone().any(is_better)
+        })
+    }
+}
+
 /// An OCI content descriptor, which identifies a manifest, configuration or layer.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -127,13 +140,15 @@ pub struct Descriptor {
     pub size: u64,
     #[serde(default, deserialize_with = "nullable")]
     annotations: BTreeMap<String, String>,
-    platform: Option<Platform>,
+    platform: Option<Box<Platform>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 struct Platform {
     architecture: String,
     os: String,
+    #[serde(default, deserialize_with = "nullable")]
+    variant: String,
 }
 
 #[derive(Deserialize)]
@@ -169,6 +184,19 @@ impl Descriptor {
         self.platform.as_ref().is_none_or(|it| it.os == "linux" && it.architecture == architecture())
     }
 
+    /// Returns a key that orders the manifests of one image by preference. The baseline variant comes first, because it
+    /// runs on every CPU of its architecture. Higher variants follow in ascending order, and then a manifest without a
+    /// platform.
+    pub(crate) fn preference(&self) -> (bool, &str) {
+        let Some(Platform { architecture, variant, .. }) = self.platform.as_deref() else {
+            return (true, "");
+        };
+        match (architecture.as_str(), variant.as_str()) {
+            ("amd64", "v1") | ("arm64", "v8" | "v8.0" | "8") => (false, ""),
+            (_, variant) => (false, variant),
+        }
+    }
+
     /// Returns the image reference from the containerd or OCI annotation. An OCI annotation that is only a tag is
     /// ignored.
     fn references(&self) -> Vec<String> {
@@ -190,7 +218,7 @@ fn from_index(
     check_count(index.manifests.len())?;
     let mut images = Vec::new();
     let any = !index.manifests.is_empty();
-    for descriptor in index.manifests.iter().filter(|descriptor| descriptor.matches_platform()) {
+    for descriptor in index.runnable() {
         let mut names = descriptor.references();
         names.extend_from_slice(references);
         let document = descriptor.read(archive)?;

@@ -67,7 +67,8 @@ impl ManifestChain {
                     "the document is neither an image manifest nor an index, or uses an obsolete schema",
                 ));
             }
-            let fitting = document.manifests.iter().find(|descriptor| descriptor.matches_platform());
+            let fitting = document.manifests.iter().filter(|descriptor| descriptor.matches_platform());
+            let fitting = fitting.min_by_key(|descriptor| descriptor.preference());
             let missing = || manifest(format!("no manifest for linux/{}", architecture()));
             wanted = Some(fitting.ok_or_else(missing)?.digest);
         }
@@ -97,14 +98,13 @@ impl ManifestChain {
     pub fn documents(&self) -> &[String] {
         &self.documents
     }
+}
 
-    /// Returns the operating system and architecture of each manifest in the top-level image index. The result is empty
-    /// if the image has no index.
-    pub fn platforms(&self) -> Vec<(String, String)> {
-        let first = self.documents.first().and_then(|first| serde_json::from_str::<Document>(first).ok());
-        let manifests = first.map(|first| first.manifests).unwrap_or_default();
-        manifests.into_iter().filter_map(|descriptor| descriptor.platform()).collect()
-    }
+/// Returns the operating system and architecture of each manifest in the image index `document`. The result is empty if
+/// the document is not an index.
+pub fn platforms(document: &str) -> Vec<(String, String)> {
+    let manifests = serde_json::from_str::<Document>(document).map(|it| it.manifests).unwrap_or_default();
+    manifests.into_iter().filter_map(|descriptor| descriptor.platform()).collect()
 }
 
 fn manifest(reason: impl Into<String>) -> ImageError {
@@ -119,6 +119,23 @@ mod tests {
 
     fn described(document: &str, arch: &str) -> Value {
         json!({"digest": Digest::of(document.as_bytes()), "size": 1, "platform": {"os": "linux", "architecture": arch}})
+    }
+
+    #[test]
+    fn baseline_variant_is_preferred() {
+        let baseline = if architecture() == "arm64" { "v8" } else { "v1" };
+        for (variants, expected) in
+            [(&["v9", ""][..], ""), (&["v9", baseline, "v9.1"], baseline), (&["v9.1", "v9"], "v9")]
+        {
+            let entry = |variant: &&str| {
+                let mut entry = described(variant, architecture());
+                entry["platform"]["variant"] = json!(variant);
+                entry
+            };
+            let index = json!({"manifests": variants.iter().map(entry).collect::<Vec<_>>()}).to_string();
+            let followed = ManifestChain::read(&[index], None).unwrap();
+            assert_eq!(followed, Followed::Next(Digest::of(expected.as_bytes())), "{variants:?}");
+        }
     }
 
     #[test]
@@ -137,7 +154,7 @@ mod tests {
             panic!("expected a complete chain")
         };
         assert_eq!((chain.digest(), chain.config().digest), (digest(&index), digest("{}")));
-        assert_eq!((chain.layers()[0].digest, chain.platforms().len()), (digest("layer"), 2));
+        assert_eq!((chain.layers()[0].digest, platforms(&index).len()), (digest("layer"), 2));
         assert!(matches!(read(&[&image], None), Ok(Followed::Complete(_))));
 
         for wrong in [read(&[&image], wanted), read(&[&index, &index], wanted)] {

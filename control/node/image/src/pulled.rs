@@ -75,6 +75,20 @@ impl Store {
         if found == expected { Ok(file) } else { Err(ImageError::Digest { expected, found }) }
     }
 
+    /// Stores the layers that a failed pull has downloaded, so that the next attempt skips them. They stay until the next
+    /// removal of an image. Fails if a layer is invalid or cannot be stored.
+    pub fn keep_layers(&self, image: PulledImage) -> Result<(), ImageError> {
+        let diff_ids = layers(&image.config, image.layers.len())?;
+        let space = FreeSpace::at(&self.dir)?;
+        let mut writer = self.lock()?;
+        for (diff_id, layer) in diff_ids.into_iter().zip(image.layers) {
+            if let Some(file) = layer.filter(|_| !writer.has_layer(diff_id)) {
+                writer.add_layer(Section::whole(&file), diff_id, &space)?;
+            }
+        }
+        writer.commit(&[])
+    }
+
     /// Adds a downloaded image to the store. Fails if a digest does not match, a layer is invalid or missing, or the
     /// image cannot be stored.
     pub fn add_pulled(&self, image: PulledImage) -> Result<Loaded, ImageError> {

@@ -1,10 +1,9 @@
 //! Writes images to an archive, for `docker save` and transfers between nodes.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read, Write};
 
-use mesh_process::quarantine::move_aside;
 use serde::Serialize;
 
 use crate::digest::{Digest, Hasher};
@@ -54,7 +53,7 @@ impl Store {
         let mut written = known;
         let mut items = Vec::new();
         for name in names {
-            self.append_manifests(&mut archive, name)?;
+            append_manifests(&mut archive, &self.manifests(name)?)?;
         }
         for (id, references) in images {
             let config = self.config(id)?;
@@ -90,34 +89,6 @@ impl Store {
         Ok(images)
     }
 
-    /// Appends the registry manifests of the image `name` to `archive`. The receiving node uses these manifests to
-    /// verify that the image matches the registry digest in `name`. Does nothing if `name` has no registry digest.
-    fn append_manifests(&self, archive: &mut tar::Builder<impl Write>, name: &str) -> Result<(), ImageError> {
-        let digest = digest_of(name).and_then(|digest| digest.parse().ok());
-        let Some(path) = digest.map(|digest| self.manifests_file(digest)).filter(|path| path.exists()) else {
-            return Ok(());
-        };
-        let text = fs::read(&path).map_err(ImageError::io("read", &path))?;
-        let documents: Vec<String> = match serde_json::from_slice(&text) {
-            Ok(documents) => documents,
-            // Move the corrupt file aside and omit the manifests. The receiving node then rejects the image and pulls
-            // it from the registry.
-            Err(error) => {
-                let error = ImageError::Damaged { path: path.clone(), reason: error.to_string() };
-                return move_aside(&path, &error).map_err(ImageError::io("rename", path));
-            }
-        };
-        for document in documents {
-            append(
-                archive,
-                &blob_path(Digest::of(document.as_bytes())),
-                document.len() as u64,
-                document.as_bytes(),
-            )?;
-        }
-        Ok(())
-    }
-
     fn append_layer(&self, archive: &mut tar::Builder<impl Write>, layer: Digest) -> Result<(), ImageError> {
         let dir = self.layer(layer);
         let path = dir.archive();
@@ -129,6 +100,21 @@ impl Store {
         }
         Err(dir.discard_archive("digest mismatch".to_owned()))
     }
+}
+
+/// Returns the tar entries of the manifests and indexes in `documents`, without the end of an archive. A Docker Engine's
+/// archive that follows them then proves the image's registry digest to [`Store::receive`].
+pub fn manifest_entries(documents: &[String]) -> Result<Vec<u8>, ImageError> {
+    let mut archive = tar::Builder::new(Vec::new());
+    append_manifests(&mut archive, documents)?;
+    Ok(archive.get_ref().clone())
+}
+
+fn append_manifests(archive: &mut tar::Builder<impl Write>, documents: &[String]) -> Result<(), ImageError> {
+    for document in documents.iter().map(String::as_bytes) {
+        append(archive, &blob_path(Digest::of(document)), document.len() as u64, document)?;
+    }
+    Ok(())
 }
 
 /// A reader that hashes the decompressed archive of `layer`.

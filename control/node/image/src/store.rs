@@ -6,6 +6,8 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use mesh_process::quarantine::move_aside;
+
 use crate::config::{Document, ImageConfig};
 use crate::digest::Digest;
 use crate::error::ImageError;
@@ -35,6 +37,9 @@ pub struct Summary {
     pub references: Vec<String>,
     /// References of the form `NAME@DIGEST`. The digest is either a registry digest or the image ID.
     pub digests: Vec<String>,
+    /// The `digests` whose manifests the store lacks, so that another node could not verify a copy. Docker's classic
+    /// image store discards the manifests of a pulled image.
+    pub unproven: Vec<String>,
     /// Creation time in RFC 3339 format, or empty if unknown.
     pub created: String,
     /// Total size of the image's files, in bytes.
@@ -101,6 +106,24 @@ impl Store {
     /// manifest.
     pub(crate) fn manifests_file(&self, digest: Digest) -> PathBuf {
         self.dir.join("manifests").join(digest.hex())
+    }
+
+    /// Returns the JSON text of the indexes and the manifest that link the registry digest in `name` to its image. The
+    /// list is empty if `name` has no such digest.
+    ///
+    /// A corrupt file is moved aside and counts as empty. A node that receives the image then rejects it, and pulls it
+    /// from the registry.
+    pub fn manifests(&self, name: &str) -> Result<Vec<String>, ImageError> {
+        let digest = digest_of(name).and_then(|digest| digest.parse().ok());
+        let Some(path) = digest.map(|digest| self.manifests_file(digest)).filter(|path| path.exists()) else {
+            return Ok(Vec::new());
+        };
+        let text = fs::read(&path).map_err(ImageError::io("read", &path))?;
+        serde_json::from_slice(&text).or_else(|error| {
+            let error = ImageError::Damaged { path: path.clone(), reason: error.to_string() };
+            move_aside(&path, &error).map_err(ImageError::io("rename", path))?;
+            Ok(Vec::new())
+        })
     }
 
     /// Returns all image references. If the references file is corrupt, returns the entries that are still readable.
@@ -243,6 +266,7 @@ impl Store {
             id,
             references,
             digests,
+            unproven: Vec::new(),
             created: document.created,
             size: layers.iter().map(|(_, size)| size).sum(),
             layers,
@@ -265,9 +289,7 @@ impl Store {
 /// Normalizes a reference by adding the default tag and removing the Docker Hub prefix. Fails if the reference is
 /// invalid.
 pub fn normalize(reference: &str) -> Result<String, ImageError> {
-    let short = ["docker.io/library/", "index.docker.io/library/", "docker.io/", "index.docker.io/"];
-    let familiar = short.iter().find_map(|prefix| reference.strip_prefix(prefix)).unwrap_or(reference);
-    Ok(mesh_core::image::normalize(familiar)?)
+    Ok(mesh_core::image::normalize(mesh_core::image::familiar(reference))?)
 }
 
 /// Normalizes a reference that a user assigns to an image. Fails if it is invalid or has a digest, which only a

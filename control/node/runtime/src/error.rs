@@ -66,9 +66,7 @@ pub enum RuntimeError {
     #[error(transparent)]
     Registry(#[from] RegistryError),
     /// No node has the image, and pulling it from its registry failed.
-    #[error(
-        "No such image: {image} (load it on any node with `docker save {image} | meshctl image load`; {error})"
-    )]
+    #[error("{}", unavailable(image, error))]
     ImageUnavailable {
         image: String,
         /// The error from the pull.
@@ -267,6 +265,16 @@ impl RuntimeError {
     }
 }
 
+/// Describes a failed pull. Suggests loading the image only if the registry may never supply it.
+fn unavailable(image: &str, error: &RegistryError) -> String {
+    if matches!(error, RegistryError::Limited { .. } | RegistryError::Refused { .. }) {
+        return format!("cannot pull image {image}: {error}");
+    }
+    format!(
+        "No such image: {image} (load it on any node with `docker save {image} | meshctl image load`; {error})"
+    )
+}
+
 fn is_io_shortage(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::ReadOnlyFilesystem || Origin::of_io(error) == Origin::Node
 }
@@ -284,6 +292,7 @@ fn is_registry_shortage(error: &RegistryError) -> bool {
     match error {
         RegistryError::Unreachable { .. }
         | RegistryError::Refused { .. }
+        | RegistryError::Limited { .. }
         | RegistryError::Broken { .. }
         | RegistryError::Settings { .. } => true,
         RegistryError::Image(error) => is_image_shortage(error),

@@ -3,6 +3,7 @@
 //! Image archives can be of any size and are streamed in chunks ([`transfer`]).
 
 pub mod registries;
+pub mod source;
 pub mod transfer;
 
 use std::collections::BTreeSet;
@@ -89,8 +90,8 @@ pub trait Images: Send + Sync + 'static {
     async fn remove(&self, name: &str, force: bool) -> Result<Removed, RuntimeError>;
 
     /// Pulls an image from its registry, and sends progress messages to the channel `steps`. `login` holds the registry
-    /// credentials. If they are missing or are for another registry, uses the credentials from the Docker configuration
-    /// of the user that runs the daemon.
+    /// credentials. If they are missing, are for another registry or are denied, uses the credentials from the Docker
+    /// configuration of the user that runs the daemon.
     async fn pull(&self, reference: &str, login: Option<Login>, steps: Steps) -> Result<(), RuntimeError>;
 
     /// Removes the `selected` images that no task uses. Keeps those with a tag, unless `all` is set.

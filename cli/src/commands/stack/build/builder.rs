@@ -98,11 +98,12 @@ impl Builder {
         command.args(["--force-rm", "--platform", platform, "--iidfile"]).arg(&id_file);
         self.run(command.args(&build.flags).args(["--", &build.context]).envs(&build.environment)).await?;
         let id = fs::read_to_string(id_file)?;
-        let id = id.trim().trim_start_matches("sha256:");
+        let id = id.trim();
         match self.tool {
             Tool::Docker => self.run(self.command("save").arg("--output").arg(&archive).arg(id)).await?,
             Tool::Buildah => {
                 let target = format!("docker-archive:{}", archive.display());
+                let id = id.trim_start_matches("sha256:");
                 self.run(self.command("push").args(["--quiet", id, &target])).await?;
             }
         }

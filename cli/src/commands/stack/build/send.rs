@@ -1,6 +1,7 @@
 //! Sends built images to the connected node, without the layers that the node already has.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -19,6 +20,9 @@ use crate::output::Output;
 use crate::output::byte_counter::ByteCounter;
 use crate::output::text::{decimal_size, plural};
 
+/// The value in a Docker Engine's `DriverStatus` that marks the containerd image store.
+const CONTAINERD_STORE: &str = "io.containerd.snapshotter.v1";
+
 /// Sends `images` to the node. Moves their tags only when all images have arrived.
 pub async fn send_images(
     images: &[BuiltImage],
@@ -28,7 +32,11 @@ pub async fn send_images(
     if images.is_empty() {
         return Ok(());
     }
-    let is_native = client.info().await?.default_runtime == "native";
+    let info = client.info().await?;
+    if info.driver_status.iter().flatten().any(|value| value == CONTAINERD_STORE) {
+        return send_to_containerd_store(images, client, output).await;
+    }
+    let is_native = info.default_runtime == "native";
     let mut stored = Vec::new();
     for image in client.images(&Filters::default()).await? {
         stored.extend(inspect(&image.id, client).await?);
@@ -49,14 +57,9 @@ pub async fn send_images(
             }
             sent => sent,
         };
-        let failed = |reason: &str| {
-            CliError::Failed(format!("cannot send image {name}: {reason}; nothing was deployed"))
-        };
-        sent.map_err(|error| failed(&error.to_string()))?;
-        stored.push(inspect(&archive.id, client).await?.ok_or_else(|| {
-            failed("the node does not know the image by its ID; if its Docker Engine uses the containerd image store, \
-                 turn that store off or use a registry")
-        })?);
+        sent.map_err(|error| not_sent(image, error))?;
+        let found = inspect(&archive.id, client).await?;
+        stored.push(found.ok_or_else(|| not_sent(image, "the node does not know the image by its ID"))?);
     }
     for image in images {
         for name in &image.names {
@@ -64,6 +67,39 @@ pub async fn send_images(
         }
     }
     Ok(())
+}
+
+/// Sends `images` to a node whose Docker Engine uses the containerd image store. That store needs every layer, and
+/// Docker's endpoints do not find an image there by the ID that the services use.
+async fn send_to_containerd_store(
+    images: &[BuiltImage],
+    client: &Client,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    let http = client.http();
+    let path = |image: &BuiltImage| format!("/mesh/v1/images/{}", image.archive.id);
+    for image in images {
+        match http.get::<IgnoredAny>(&path(image)).await {
+            Ok(_) => output.line(&format!("Image {} is up to date", image.names.join(", ")))?,
+            Err(error) if error.is_not_found() => {
+                let archive = source(image, &image.archive.layers.iter().cloned().collect(), output)?;
+                let sent = http.upload::<IgnoredAny>(Method::PUT, &path(image), archive).await;
+                sent.map_err(|error| not_sent(image, error))?;
+            }
+            Err(error) => return Err(not_sent(image, error)),
+        }
+    }
+    for image in images {
+        for name in &image.names {
+            http.post::<IgnoredAny>(&format!("{}/tag?name={}", path(image), percent_encode(name)), &())
+                .await?;
+        }
+    }
+    Ok(())
+}
+
+fn not_sent(image: &BuiltImage, reason: impl Display) -> CliError {
+    CliError::Failed(format!("cannot send image {}: {reason}; nothing was deployed", image.names.join(", ")))
 }
 
 /// Looks up an image on the node by its name or ID.

@@ -9,14 +9,16 @@ use axum::http::StatusCode;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use mesh_core::backups::{self, Capture, Step, captures, expired, image_references, restore};
 use mesh_core::id::NodeId;
+use mesh_core::image::source::{Copies, Origin, Source};
 use mesh_core::object::{BackupRun, Backups, Item, PendingItem, RepositoryCheck};
 use mesh_core::store::{Store, Transaction};
-use mesh_manager::image_finder::{ImageSource, Inventory};
+use mesh_manager::image_finder::Inventory;
 use mesh_manager::node_clients::RESPONSE_TIMEOUT;
 use mesh_rpc::clock::now;
 use mesh_rpc::proto::{SaveImageRequest, VolumeInfo, VolumeMessage, VolumeRequest};
 use mesh_runtime::images::normalize;
 use mesh_runtime::images::registries::Login;
+use mesh_runtime::images::source::Search;
 use mesh_runtime::images::transfer::Receiver;
 use mesh_runtime::native::is_built_in;
 use tokio::time::{sleep, timeout};
@@ -28,7 +30,6 @@ use super::restore::fetch;
 use crate::admin::backup::blocking;
 use crate::cluster::audit::as_leader;
 use crate::cluster::change::commit;
-use crate::docker::registries::query_registry;
 use crate::docker::volumes::cluster::restore_onto;
 use crate::error::{ApiError, conflict};
 
@@ -269,21 +270,24 @@ impl Runner<'_> {
         let inventory = Inventory::read(&clients, &store).await;
         for (reference, normalized) in wanted {
             let item = Item::Image(reference.to_owned());
-            let reason = match inventory.source(&normalized) {
-                ImageSource::Nodes(nodes) => {
+            let search = Search::new(&normalized, login_for(&store, reference));
+            let reason = match search.run(inventory.facts(&normalized)).await.source {
+                Source::Local(Copies { nodes, .. }) | Source::Fallback(Copies { nodes, .. }) => {
                     self.save(std::slice::from_ref(&item), false, self.write_image(&store, &item, nodes))
                         .await?;
                     continue;
                 }
                 // A restore would give the worker's image to all nodes.
-                ImageSource::WorkerTag(node) => format!(
-                    "only the worker {} has it; load it on a manager, or push it to a registry",
-                    store.hostname(node)
-                ),
+                Source::Worker(copy) | Source::Disputed { copy, .. } if copy.origin != Origin::Pulled => {
+                    format!(
+                        "only the worker {} has it; load it on a manager, or push it to a registry",
+                        store.hostname(copy.node)
+                    )
+                }
                 // The image of a previous spec may never have existed, as after a mistyped tag.
-                ImageSource::Silent(node)
-                    if store.services().any(|it| it.spec.task.container.image == reference)
-                        && !is_in_registry(&store, reference, &normalized).await =>
+                Source::Nowhere
+                    if let Some(node) = inventory.silent_node()
+                        && store.services().any(|it| it.spec.task.container.image == reference) =>
                 {
                     format!(
                         "neither a reachable node nor its registry has it; bring back node {}, which may have it, or remove \
@@ -291,14 +295,7 @@ impl Runner<'_> {
                         store.hostname(node)
                     )
                 }
-                ImageSource::Unknown(node) if !is_in_registry(&store, reference, &normalized).await => {
-                    format!(
-                        "its registry does not supply it, and node {} uses Docker's containerd image store; push it to a \
-                     registry",
-                        store.hostname(node)
-                    )
-                }
-                ImageSource::Silent(_) | ImageSource::Unknown(_) | ImageSource::Registry => continue,
+                _ => continue,
             };
             self.record_error(&format!("cannot save {item}"), &reason).await?;
         }
@@ -363,14 +360,13 @@ impl Runner<'_> {
     }
 }
 
-/// Returns whether a registry confirms that it has the image `reference`. Uses the login of a service with that image.
-async fn is_in_registry(store: &Store, reference: &str, normalized: &str) -> bool {
-    let login = store
+/// Returns the login of a service with the image `reference`.
+fn login_for(store: &Store, reference: &str) -> Option<Login> {
+    store
         .services()
         .flat_map(|it| [&it.spec].into_iter().chain(it.previous_spec.as_deref()))
         .filter(|spec| spec.task.container.image == reference)
-        .find_map(|spec| Login::from_stored(spec.registry_login.expose()));
-    query_registry(normalized, login).await.is_ok()
+        .find_map(|spec| Login::from_stored(spec.registry_login.expose()))
 }
 
 /// Returns the data of the next archive in `messages`. Yields an error unless the archive's end marker arrives.

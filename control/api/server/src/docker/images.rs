@@ -14,7 +14,9 @@ use mesh_api::engine::filter::Filters;
 use mesh_api::engine::image::{
     HistoryStep, ImageInspect, ImageRemoval, ImageSummary, ImagesPruned, Progress, RootFs,
 };
+use mesh_core::image::repository;
 use mesh_core::time::Timestamp;
+use mesh_rpc::images::image_name;
 use mesh_rpc::proto::StoredImage;
 use mesh_runtime::images::{Details, Digest, Import, Removal, Removed, Summary};
 use serde_json::Value;
@@ -120,9 +122,19 @@ fn show(image: Summary) -> ImageSummary {
 pub fn stored(image: Summary) -> StoredImage {
     // The native store, which lists layers, also records `NAME@ID` for an image that another node has sent.
     let (id, is_native) = (image.id.to_string(), !image.layers.is_empty());
-    let digests = image.digests.iter().filter_map(|name| Some(name.split_once('@')?.1.to_owned()));
-    let registry_digests = digests.filter(|digest| !is_native || *digest != id).collect();
-    StoredImage { id, size: image.size, tags: image.references, registry_digests }
+    let pulled = image.digests.iter().filter_map(|name| name.split_once('@'));
+    let pulled: Vec<_> = pulled.filter(|(_, digest)| !is_native || *digest != id).collect();
+    let is_own =
+        |tag: &&String| !pulled.is_empty() && pulled.iter().all(|(from, _)| *from != repository(tag));
+    StoredImage {
+        own_tags: image.references.iter().filter(is_own).cloned().collect(),
+        registry_digests: pulled.iter().map(|(_, digest)| (*digest).to_owned()).collect(),
+        unproven_digests: image.unproven.iter().map(|name| image_name(name).to_owned()).collect(),
+        id,
+        size: image.size,
+        tags: image.references,
+        created: image.created,
+    }
 }
 
 /// Handles `GET /images/NAME/json`.

@@ -1,7 +1,6 @@
 //! Handlers that contact registries: `docker pull`, `docker login` and digest lookups.
 
 use std::io;
-use std::time::Duration;
 
 use axum::Json as JsonResponse;
 use axum::extract::State;
@@ -15,7 +14,8 @@ use mesh_api::engine::ErrorResponse;
 use mesh_api::engine::image::{Progress, ProgressDetail};
 use mesh_core::image::normalize;
 use mesh_runtime::error::RuntimeError;
-use mesh_runtime::images::registries::{self, HEADER, Login, PullStep, RemoteImage};
+use mesh_runtime::images::registries::{self, HEADER, Login, PullStep};
+use mesh_runtime::images::source::LOOKUP_TIMEOUT;
 use mesh_runtime::native::is_built_in;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -36,9 +36,6 @@ const INDEX_MEDIA_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 /// Maximum length of the `X-Registry-Auth` header, in bytes.
 const LOGIN_MAX: usize = 64 << 10;
 
-/// Timeout for resolving an image name at a registry.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// Returns the registry credentials in the `X-Registry-Auth` header, if any. Fails if the header is malformed or too
 /// long.
 pub fn login(headers: &HeaderMap) -> Result<Option<Login>, ApiError> {
@@ -58,8 +55,8 @@ pub async fn check_login(Json(login): Json<Login>) -> Result<JsonResponse<Value>
     Ok(JsonResponse(json!({"IdentityToken": "", "Status": "Login Succeeded"})))
 }
 
-/// Handles `GET /distribution/NAME/json`, which resolves an image name to a digest. If the image is stored on a
-/// manager, the response has a placeholder of zeros. Otherwise the digest comes from the registry.
+/// Handles `GET /distribution/NAME/json`, which resolves an image name to a digest. If a manager has the image,
+/// the response has a placeholder of zeros, and the service's creation or update decides on the source. Otherwise the digest comes from the registry.
 pub async fn look_up(
     State(api): State<ClusterApi>,
     Path(reference): Path,
@@ -68,20 +65,17 @@ pub async fn look_up(
     let Ok(wanted) = normalize(&reference) else {
         return Err(ApiError::NotFound { kind: "image", reference });
     };
-    if is_built_in(&wanted) || image_pin::find(&api, &wanted).await.is_some() {
+    if is_built_in(&wanted) || image_pin::is_on_manager(&api, &wanted).await {
         let descriptor =
             json!({"MediaType": CONFIG_MEDIA_TYPE, "Digest": image_pin::PLACEHOLDER_DIGEST, "Size": 0});
         return Ok(JsonResponse(json!({"Descriptor": descriptor, "Platforms": []})));
     }
-    let RemoteImage { digest, platforms } = query_registry(&wanted, login(&headers)?).await?;
+    let login = login(&headers)?;
+    let digest = registries::look_up(&wanted, login.clone(), LOOKUP_TIMEOUT).await?;
+    let platforms = registries::platforms(&wanted, digest, login, LOOKUP_TIMEOUT).await?;
     let descriptor = json!({"MediaType": INDEX_MEDIA_TYPE, "Digest": digest.to_string(), "Size": 0});
     let platforms = platforms.iter().map(|(os, arch)| json!({"os": os, "architecture": arch}));
     Ok(JsonResponse(json!({"Descriptor": descriptor, "Platforms": platforms.collect::<Vec<_>>()})))
-}
-
-/// Resolves an image reference at its registry. Fails if the registry is unreachable, denies access or lacks the image.
-pub async fn query_registry(reference: &str, login: Option<Login>) -> Result<RemoteImage, RuntimeError> {
-    registries::look_up(reference, login, LOOKUP_TIMEOUT).await
 }
 
 /// Handles `POST /images/create?fromImage=`. Pulls an image and streams the progress. The pull is cancelled if the

@@ -136,6 +136,7 @@ fn add_engine_info(info: &mut SystemInfo, engine_info: &Value) {
     info.containers_stopped = count("ContainersStopped");
     info.images = count("Images");
     engine_info["Driver"].as_str().unwrap_or_default().clone_into(&mut info.driver);
+    info.driver_status = serde_json::from_value(engine_info["DriverStatus"].clone()).unwrap_or_default();
     engine_info["DockerRootDir"].as_str().unwrap_or_default().clone_into(&mut info.docker_root_dir);
     (info.plugins.volume, info.plugins.log) = (names("Volume"), names("Log"));
 }

@@ -27,7 +27,8 @@ use crate::docker::engine::EngineRule::{
 use crate::docker::objects::{nodes, secrets_and_configs, services, stack_images, stacks, tasks};
 use crate::docker::standalone::{attach, handlers as standalone};
 use crate::docker::{
-    disk_usage, events, image_list, images, networks, prune, registries, system, unsupported, volumes,
+    built_images, disk_usage, events, image_list, images, networks, prune, registries, system, unsupported,
+    volumes,
 };
 use crate::observe::{
     capture, diagnostics, dns, explain, flows, metrics, notifications, paths, policy, rollout, routes,
@@ -230,6 +231,9 @@ pub static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| vec![
     Route::new(PUT, "/mesh/v1/volumes/{name}/archive", volumes::cluster::restore, Leader).streams_body()
         .audited("restore", "volume"),
     Route::new(POST, "/mesh/v1/networks/{id}/attachable", networks::attachable, Leader),
+    Route::new(GET, "/mesh/v1/images/{id}", built_images::inspect, ThisNode),
+    Route::new(PUT, "/mesh/v1/images/{id}", built_images::receive, ThisNode).streams_body(),
+    Route::new(POST, "/mesh/v1/images/{id}/tag", built_images::tag, ThisNode),
     Route::new(GET, "/mesh/v1/stacks/{name}", rollout::of_stack, Leader).endless(FOLLOW).open_to(Viewer).deployer(OwnStack),
     Route::new(POST, "/mesh/v1/stacks/{name}/plan", stacks::plan, Leader).takes_stack().deployer(OwnStack),
     // A repeated deployment could run a failed job again, and a repeated rollback would go further back.

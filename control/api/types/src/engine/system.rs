@@ -62,6 +62,9 @@ pub struct SystemInfo {
     pub images: u64,
     /// Name of the storage driver.
     pub driver: String,
+    /// The properties of a Docker Engine's storage driver, each as a name and a value.
+    #[serde(skip_serializing_if = "crate::blank")]
+    pub driver_status: Vec<Vec<String>>,
     pub plugins: Plugins,
     /// Whether memory limits are supported.
     pub memory_limit: bool,

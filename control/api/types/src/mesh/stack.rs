@@ -57,6 +57,12 @@ pub struct ImageLookup {
     pub assume_available: bool,
     /// Registry credentials in the format of the `X-Registry-Auth` header. Without them, the service keeps its own.
     pub registry_auth: Option<Base64>,
+    /// Whether the registry outranks an image that was built, loaded or imported, as with `pull_policy: always`.
+    #[serde(skip_serializing_if = "blank")]
+    pub prefer_registry: bool,
+    /// The service's entry in the `RegistryDigests` of the plan. With it, the tag is not looked up again.
+    #[serde(skip_serializing_if = "blank")]
+    pub planned_digest: Option<String>,
 }
 
 /// The result of a deployment or rollback, or of its plan. Each list has the same order as in the request.
@@ -66,6 +72,9 @@ pub struct StackPlan {
     /// The first object that the cluster would reject. If this is set, nothing has changed.
     #[serde(skip_serializing_if = "blank")]
     pub problem: Option<StackProblem>,
+    /// The digests that registries have reported for the services' tags, by service name.
+    #[serde(skip_serializing_if = "blank")]
+    pub registry_digests: BTreeMap<String, String>,
     /// The version of each secret that the services would use.
     pub secrets: Vec<PlannedContent>,
     /// The version of each config that the services would use.

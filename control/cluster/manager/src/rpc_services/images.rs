@@ -10,6 +10,7 @@ use std::time::Duration;
 use axum::body::Body;
 use futures_util::stream::{BoxStream, StreamExt, TryStreamExt};
 use mesh_core::id::{NodeId, TaskId};
+use mesh_core::image::source::{Accepted, StoredCopy, sender_roles};
 use mesh_core::object::{Task, TaskState};
 use mesh_core::spec::Role;
 use mesh_core::store::Store;
@@ -26,7 +27,7 @@ use tonic::{Request, Response, Status};
 
 use self::transfers::Transfers;
 use crate::authorize::caller;
-use crate::image_finder::{FoundImage, locate, nodes, query_node, query_nodes};
+use crate::image_finder::{FoundImage, Inventory, nodes, query_node, query_nodes};
 use crate::limits::{self, NODE_REPORTS};
 use crate::node_clients::NodeClients;
 
@@ -61,32 +62,29 @@ impl ImagesService {
         Self { store, clients, transfers: Transfers::default() }
     }
 
-    /// Finds a node that has `image` and is not in `excluded`. `task` needs the image, unless it is a spare copy.
-    ///
-    /// An image pinned by digest may come from any node, because the receiver verifies it. Other images come only from
-    /// managers, because a worker could send arbitrary content.
+    /// Finds a node that has an `accepted` copy of `image` and is not in `excluded`. `task` needs the image, unless it is
+    /// a spare copy.
     async fn find(
         &self,
         store: &Store,
         image: &str,
+        accepted: Accepted,
         task: Option<&Task>,
         excluded: &BTreeSet<NodeId>,
     ) -> Result<FoundImage, Status> {
-        let has_digest = image.contains('@');
-        if has_digest
+        let is_accepted = |found: &FoundImage| accepted.includes(image, &found.copy);
+        if sender_roles(image).contains(&Role::Worker)
             && let Some(node) = task.and_then(|task| find_node_running_image(store, task, excluded))
             && let Ok(Some(found)) = query_node(&self.clients, node, image).await
+            && is_accepted(&found)
         {
             return Ok(found);
         }
         let mut is_incomplete = false;
-        for role in [Role::Manager, Role::Worker] {
-            if role == Role::Worker && !has_digest {
-                break;
-            }
-            let others = nodes(store, role).filter(|node| !excluded.contains(node));
+        for role in sender_roles(image) {
+            let others = nodes(store, *role).filter(|node| !excluded.contains(node));
             let results = query_nodes(&self.clients, others, image).await;
-            if let Some(newest) = results.found.into_iter().max() {
+            if let Some(newest) = results.found.into_iter().filter(is_accepted).max() {
                 return Ok(newest);
             }
             is_incomplete |= results.is_incomplete;
@@ -112,7 +110,8 @@ impl ImagesService {
         excluded.insert(to);
         let known: BTreeSet<_> = request.layers.iter().collect();
         for _ in 0..MAX_SOURCES {
-            let FoundImage { node, mut layers, size, .. } = self.find(store, image, task, &excluded).await?;
+            let FoundImage { copy: StoredCopy { node, size, .. }, mut layers, .. } =
+                self.find(store, image, request.accepted().into(), task, &excluded).await?;
             // Check the digest, because it comes from an untrusted node and `fetch` copies it into a response header.
             // An oversized header could close the connection to the node that requested the image.
             let missing_layer = layers
@@ -259,8 +258,10 @@ impl Images for ImagesService {
         }
         let all = nodes(&store, Role::Manager).chain(nodes(&store, Role::Worker));
         let found = query_nodes(&self.clients, all.filter(|other| *other != node), id).await.found;
-        let copy =
-            |image: FoundImage| ImageCopy { node_id: image.node.to_string(), collectable: image.collectable };
+        let copy = |image: FoundImage| ImageCopy {
+            node_id: image.copy.node.to_string(),
+            collectable: image.collectable,
+        };
         Ok(Response::new(ImageCopies { copies: found.into_iter().map(copy).collect() }))
     }
 
@@ -268,7 +269,9 @@ impl Images for ImagesService {
         check_entries(&request, request.get_ref().references.len())?;
         let store = self.store.store();
         require_manager(&store, &request)?;
-        Ok(Response::new(locate(&self.clients, &store, request.into_inner().references).await))
+        Ok(Response::new(
+            Inventory::read(&self.clients, &store).await.locate(request.into_inner().references),
+        ))
     }
 }
 

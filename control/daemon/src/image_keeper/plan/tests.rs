@@ -13,7 +13,7 @@ use super::*;
 fn image(name: &str, size: u64) -> Summary {
     let (digests, created, layers, labels) = Default::default();
     let (id, references) = (Digest::of(name.as_bytes()), vec![format!("{name}:latest")]);
-    Summary { id, references, digests, created, size, layers, labels }
+    Summary { id, references, digests, unproven: Vec::new(), created, size, layers, labels }
 }
 
 /// Returns a candidate that is current if its name starts with `new`.

@@ -1,5 +1,5 @@
-//! Downloads missing images. An image comes from another node if possible, with a manager relaying the data. Otherwise
-//! it is pulled from its registry.
+//! Downloads missing images, from another node with a manager relaying the data, or from a registry.
+//! [`Accepted::before_registry`] decides which of the two comes first.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use mesh_core::id::TaskId;
+use mesh_core::image::source::Accepted;
 use mesh_rpc::client::wait_for_channel;
 use mesh_rpc::proto::images_client::ImagesClient;
-use mesh_rpc::proto::{FetchImageRequest, ImageLoginRequest, Piece};
+use mesh_rpc::proto::{AcceptedCopies, FetchImageRequest, ImageLoginRequest, Piece};
 use mesh_rpc::{IMAGE_BEGIN_TIMEOUT, IMAGE_MISSING_LAYER, IMAGE_SOURCE, MAX_CONCURRENT_IMAGE_FETCHES};
 use mesh_runtime::error::RuntimeError;
 use mesh_runtime::images::registries::Login;
@@ -62,6 +63,9 @@ pub enum FetchError {
     /// Another node sent an invalid image or a different image.
     #[error("another node sent an invalid image: {0}")]
     InvalidImage(ImageError),
+    /// The local image store has accepted a copy, but does not find it under the wanted name.
+    #[error("the image store does not find the image that another node has sent: {0}")]
+    Unusable(RuntimeError),
     /// Both the transfer from another node and the pull from the registry failed.
     #[error("{node}; {registry}")]
     BothFailed {
@@ -76,9 +80,9 @@ pub enum FetchError {
 }
 
 impl FetchError {
-    /// Returns whether this error is the fault of the sending side. If so, a download from another source may succeed.
+    /// Returns whether a download from another source may succeed after this error.
     fn is_sender_error(&self) -> bool {
-        matches!(self, Self::Manager(_) | Self::Stalled { .. } | Self::InvalidImage(_))
+        matches!(self, Self::Manager(_) | Self::Stalled { .. } | Self::InvalidImage(_) | Self::Unusable(_))
     }
 }
 
@@ -154,42 +158,48 @@ impl ImageFetcher {
         Ok(())
     }
 
-    /// Downloads the image from another node, or otherwise from its registry if a `task` needs it.
+    /// Downloads the image from the preferred copies, or else from its registry, or else from any copy. Without a `task`,
+    /// the registry is not tried.
     async fn download(&self, task: Option<TaskId>, image: &str) -> Result<(), FetchError> {
-        // Wait until the limit on concurrent transfers allows another download. Get the manager connection afterwards,
-        // because this node may switch managers during the wait.
-        let permit = self.from_nodes.acquire().await;
-        let manager = wait_for_channel(&self.manager, MANAGER_TIMEOUT).await.ok_or(FetchError::NoManager)?;
-        let mut client = ImagesClient::new(manager);
-        let sent = self.fetch_from_nodes(&mut client, task, image).await;
-        drop(permit);
-        let Some(task) = task else { return sent };
-        let node = match sent {
-            Err(FetchError::NoSource) => return self.pull(task, image, client).await,
-            // Fall back to the registry if copying the image from another node failed and the image reference has a
-            // digest. The digest guarantees that the registry serves the same image.
-            //
-            // For example, the copy can fail if the other node runs a Docker Engine with the containerd image store.
-            // Such an engine knows the image only by its registry digest.
-            Err(error) if error.is_sender_error() && image.contains('@') => Box::new(error),
+        let Some(id) = task else { return self.copy(None, image, Accepted::Any).await };
+        let preferred = Accepted::before_registry(image, self.images.layers().await?.is_some());
+        let failed_copy = match self.copy(task, image, preferred).await {
+            Err(FetchError::NoSource) => None,
+            // The digest guarantees that the registry serves the same image.
+            Err(error) if error.is_sender_error() && image.contains('@') => Some(error),
             done => return done,
         };
-        self.pull(task, image, client).await.map_err(|error| match error {
-            FetchError::Registry(registry) => FetchError::BothFailed { node, registry },
-            other => other,
-        })
+        let registry = match self.pull(id, image).await {
+            Err(FetchError::Registry(error)) => error,
+            done => return done,
+        };
+        let node = match failed_copy {
+            Some(error) => error,
+            None => match self.copy(task, image, Accepted::Any).await {
+                Err(FetchError::NoSource) => return Err(FetchError::Registry(registry)),
+                Err(error) if error.is_sender_error() => error,
+                done => return done,
+            },
+        };
+        Err(FetchError::BothFailed { node: Box::new(node), registry })
+    }
+
+    async fn client(&self) -> Result<ImagesClient<Channel>, FetchError> {
+        wait_for_channel(&self.manager, MANAGER_TIMEOUT)
+            .await
+            .map(ImagesClient::new)
+            .ok_or(FetchError::NoManager)
     }
 
     /// Tries up to `MAX_SOURCES` nodes in turn until one has sent the image.
     ///
     /// If another download is receiving the image's lowest missing layer from the same node, waits for that download
     /// and then requests the remaining layers. Waits only once, because the source node may be stalled or malicious.
-    async fn fetch_from_nodes(
-        &self,
-        client: &mut ImagesClient<Channel>,
-        task: Option<TaskId>,
-        image: &str,
-    ) -> Result<(), FetchError> {
+    async fn copy(&self, task: Option<TaskId>, image: &str, accepted: Accepted) -> Result<(), FetchError> {
+        // Wait until the limit on concurrent transfers allows another download. Get the manager connection afterwards,
+        // because this node may switch managers during the wait.
+        let _permit = self.from_nodes.acquire().await;
+        let mut client = self.client().await?;
         let spare = if task.is_none() { image } else { "" };
         let task = task.map(|task| task.to_string()).unwrap_or_default();
         let (mut not_from, mut last) = (Vec::new(), FetchError::NoSource);
@@ -201,6 +211,7 @@ impl ImageFetcher {
                 spare: spare.to_owned(),
                 layers: layers.iter().flatten().map(ToString::to_string).collect(),
                 not_from: not_from.clone(),
+                accepted: AcceptedCopies::from(accepted).into(),
             };
             let response = match timeout(FIND_TIMEOUT, client.fetch(request)).await {
                 Err(_) => return Err(FetchError::NoManager),
@@ -241,7 +252,7 @@ impl ImageFetcher {
         Err(last)
     }
 
-    /// Streams an image archive from another node into the local store.
+    /// Streams an image archive from another node into the local store. Fails unless the store then has `image`.
     async fn receive(&self, archive: Streaming<Piece>, image: &str) -> Result<(), FetchError> {
         let (sender, receiver) = transfer::channel();
         let download = self.shared_download(image);
@@ -254,17 +265,14 @@ impl ImageFetcher {
             Err(RuntimeError::Image(error)) if is_invalid_image(&error) => {
                 Err(FetchError::InvalidImage(error))
             }
-            taken => Ok(taken.map(drop)?),
+            Err(error) => Err(error.into()),
+            Ok(_) => self.images.inspect(image).await.map(drop).map_err(FetchError::Unusable),
         }
     }
 
     /// Pulls the image from its registry with the credentials of the task's service.
-    async fn pull(
-        &self,
-        task: TaskId,
-        image: &str,
-        mut client: ImagesClient<Channel>,
-    ) -> Result<(), FetchError> {
+    async fn pull(&self, task: TaskId, image: &str) -> Result<(), FetchError> {
+        let mut client = self.client().await?;
         let result =
             timeout(MANAGER_TIMEOUT, client.login(ImageLoginRequest { task_id: task.to_string() })).await;
         let response = result.map_err(|_| FetchError::NoManager)?.map_err(FetchError::Manager)?;

@@ -1,17 +1,21 @@
 //! Reads and writes the credentials in the Docker CLI's `config.json`. Other settings in the file are preserved.
 
 use std::env;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use docker_credential::{DockerCredential, get_credential_from_reader};
+use docker_credential::{CredentialRetrievalError, DockerCredential, get_credential_from_reader};
 use serde_json::{Map, Value, json};
 
 use super::{Login, key_of, registry_of};
+
+/// The output of a credential helper that has no login for a registry (docker/docker-credential-helpers,
+/// `credentials/error.go`).
+const HELPER_HAS_NO_LOGIN: &str = "credentials not found in native keychain";
 
 /// An error in reading or updating `config.json`.
 #[derive(Debug, thiserror::Error)]
@@ -27,6 +31,9 @@ pub enum ConfigFileError {
     /// The file is not a valid JSON object.
     #[error("cannot parse {}: {reason}", path.display())]
     Damaged { path: PathBuf, reason: String },
+    /// The credential helper that the file names cannot be run, or has failed.
+    #[error("docker-credential-{helper} {reason}; repair it, or remove it from {}", path.display())]
+    HelperFailed { helper: String, path: PathBuf, reason: String },
     /// A Docker credential helper manages the credentials, so this crate cannot change them.
     #[error("registry credentials are managed by docker-credential-{helper} (configured in {}); use `docker \
          login` and `docker logout` instead", path.display())]
@@ -61,15 +68,40 @@ impl ConfigFile {
     }
 
     /// Returns the credentials for the registry of `image`, if there are any. This call blocks, and may run the
-    /// configured credential helper.
-    pub fn find(&self, image: &str) -> Option<Login> {
+    /// configured credential helper. Fails if the file is unreadable or damaged, or if the helper is missing or fails.
+    pub fn find(&self, image: &str) -> Result<Option<Login>, ConfigFileError> {
         let registry = registry_of(image);
-        let found = get_credential_from_reader(File::open(&self.0).ok()?, &key_of(registry)).ok()?;
+        let key = key_of(registry);
+        let mut config = self.read()?;
+        let helper = helper_for(&config, &key).map(str::to_owned);
+        // Docker prefers a helper to the file's own entries, and the library prefers the entries to `credsStore`.
+        config.remove(if helper.is_some() { "auths" } else { "credsStore" });
+        let text = Value::Object(config).to_string();
         let login = Login { registry: registry.to_owned(), ..Login::default() };
-        Some(match found {
-            DockerCredential::IdentityToken(identity_token) => Login { identity_token, ..login },
-            DockerCredential::UsernamePassword(username, password) => Login { username, password, ..login },
-        })
+        match (get_credential_from_reader(text.as_bytes(), &key), helper) {
+            (Ok(DockerCredential::IdentityToken(identity_token)), _) => {
+                Ok(Some(Login { identity_token, ..login }))
+            }
+            // Some helpers report a missing login as an empty one.
+            (Ok(DockerCredential::UsernamePassword(username, password)), _) => {
+                Ok(Some(Login { username, password, ..login }).filter(|it| !it.password.is_empty()))
+            }
+            (Err(CredentialRetrievalError::NoCredentialConfigured), _) => Ok(None),
+            (Err(CredentialRetrievalError::HelperFailure { stdout, .. }), _)
+                if stdout.trim() == HELPER_HAS_NO_LOGIN =>
+            {
+                Ok(None)
+            }
+            (Err(error), Some(helper)) => Err(ConfigFileError::HelperFailed {
+                helper,
+                path: self.0.clone(),
+                reason: helper_failure(&error),
+            }),
+            (Err(_), None) => Err(ConfigFileError::Damaged {
+                path: self.0.clone(),
+                reason: format!("the entry for {registry} is invalid; log in again"),
+            }),
+        }
     }
 
     /// Stores credentials, replacing any for the same registry. Fails if a credential helper is configured, or if the
@@ -106,11 +138,8 @@ impl ConfigFile {
     }
 
     fn refuse_helper(&self, config: &Map<String, Value>, key: &str) -> Result<(), ConfigFileError> {
-        let own = config.get("credHelpers").and_then(|helpers| helpers.get(key));
-        match own.or_else(|| config.get("credsStore")).and_then(Value::as_str) {
-            None | Some("") => Ok(()),
-            Some(helper) => Err(ConfigFileError::Helper { helper: helper.to_owned(), path: self.0.clone() }),
-        }
+        let Some(helper) = helper_for(config, key) else { return Ok(()) };
+        Err(ConfigFileError::Helper { helper: helper.to_owned(), path: self.0.clone() })
     }
 
     fn read(&self) -> Result<Map<String, Value>, ConfigFileError> {
@@ -119,6 +148,8 @@ impl ConfigFile {
             reason: error.to_string(),
         };
         match fs::read(&self.0) {
+            // Docker's CLI accepts an empty file.
+            Ok(text) if text.trim_ascii().is_empty() => Ok(Map::new()),
             Ok(text) => serde_json::from_slice(&text).map_err(damaged),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Map::new()),
             Err(source) => Err(ConfigFileError::Access { doing: "read", path: self.0.clone(), source }),
@@ -142,6 +173,24 @@ impl ConfigFile {
     }
 }
 
+/// Returns the name of the credential helper that `config` sets for the registry with this `key`.
+fn helper_for<'a>(config: &'a Map<String, Value>, key: &str) -> Option<&'a str> {
+    let own = config.get("credHelpers").and_then(|helpers| helpers.get(key));
+    own.or_else(|| config.get("credsStore"))?.as_str().filter(|helper| !helper.is_empty())
+}
+
+/// Describes the failure of a credential helper, as the predicate of a sentence.
+fn helper_failure(error: &CredentialRetrievalError) -> String {
+    match error {
+        CredentialRetrievalError::HelperFailure { stdout, stderr, .. } => {
+            let message = stdout.lines().chain(stderr.lines()).find(|line| !line.trim().is_empty());
+            format!("has failed: {:?}", message.unwrap_or_default().chars().take(200).collect::<String>())
+        }
+        CredentialRetrievalError::HelperCommunicationError => "is not on PATH or cannot be run".to_owned(),
+        _ => "has printed an invalid response".to_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
@@ -161,19 +210,22 @@ mod tests {
     fn credentials_are_stored_per_registry_in_owner_only_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = ConfigFile::at(dir.path().join(".docker/config.json"));
-        assert_eq!(file.find("nginx"), None);
+        assert_eq!(file.find("nginx").unwrap(), None);
         file.store(&login("", "bob", "x")).unwrap();
         file.store(&login("https://reg.example:5000/v2/", "ann", "old")).unwrap();
         file.store(&login("reg.example:5000", "ann", "se:cret")).unwrap();
         for image in ["nginx:1", "team/app:1", "docker.io/library/nginx:1"] {
-            assert_eq!(file.find(image), Some(login("docker.io", "bob", "x")), "{image}");
+            assert_eq!(file.find(image).unwrap(), Some(login("docker.io", "bob", "x")), "{image}");
         }
-        assert_eq!(file.find("reg.example:5000/app"), Some(login("reg.example:5000", "ann", "se:cret")));
-        assert_eq!(file.find("other.example/app"), None);
+        assert_eq!(
+            file.find("reg.example:5000/app").unwrap(),
+            Some(login("reg.example:5000", "ann", "se:cret"))
+        );
+        assert_eq!(file.find("other.example/app").unwrap(), None);
         assert_eq!(fs::metadata(file.path()).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(file.remove("reg.example:5000").unwrap());
         assert!(!file.remove("reg.example:5000").unwrap());
-        assert_eq!(file.find("reg.example:5000/app"), None);
+        assert_eq!(file.find("reg.example:5000/app").unwrap(), None);
         assert_eq!(fs::read_dir(dir.path().join(".docker")).unwrap().count(), 1, "no temporary file remains");
     }
 
@@ -184,7 +236,7 @@ mod tests {
         let text =
             r#"{"auths":{"reg.example":{"auth":"YW5uOg==","identitytoken":"tok"}},"detachKeys":"ctrl-x"}"#;
         fs::write(file.path(), text).unwrap();
-        assert_eq!(file.find("reg.example/app").unwrap().identity_token, "tok");
+        assert_eq!(file.find("reg.example/app").unwrap().unwrap().identity_token, "tok");
         file.store(&login("other.example", "bob", "x")).unwrap();
         let config = file.read().unwrap();
         assert_eq!(config["detachKeys"], "ctrl-x");
@@ -197,6 +249,30 @@ mod tests {
                 "{refused}"
             );
             assert_eq!(fs::read_to_string(file.path()).unwrap(), text);
+        }
+    }
+
+    #[test]
+    fn damaged_file_and_missing_helper_are_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = ConfigFile::at(dir.path().join("config.json"));
+        for (text, expected) in [
+            (r#"{"auths": {},}"#, "config.json: trailing comma at line 1"),
+            (r#"{"auths": {"reg.example": {"auth": "?"}}}"#, "the entry for reg.example is invalid"),
+            (r#"{"credsStore": "nosuch"}"#, "docker-credential-nosuch is not on PATH"),
+            (r#"{"credHelpers": {"reg.example": "nosuch"}}"#, "docker-credential-nosuch is not on PATH"),
+        ] {
+            fs::write(file.path(), text).unwrap();
+            let error = file.find("reg.example/app").unwrap_err().to_string();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
+        for text in [
+            "",
+            r#"{"credsStore": "", "auths": {"reg.example": {}}}"#,
+            r#"{"credHelpers": {"a.b": "nosuch"}}"#,
+        ] {
+            fs::write(file.path(), text).unwrap();
+            assert_eq!(file.find("reg.example/app").unwrap(), None, "{text}");
         }
     }
 }

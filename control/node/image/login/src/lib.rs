@@ -8,7 +8,7 @@
 //! ```no_run
 //! use mesh_login::{ConfigFile, HEADER};
 //!
-//! if let Some(login) = ConfigFile::of_user().find("registry.example/app:1") {
+//! if let Ok(Some(login)) = ConfigFile::of_user().find("registry.example/app:1") {
 //!     let header = (HEADER, login.to_header());
 //! }
 //! ```

@@ -1,24 +1,23 @@
-//! HTTP requests to a registry, including authentication.
+//! The operations on one image in a registry.
 
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::{Descriptor, Digest, Followed, ImageError, ManifestChain};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
-use futures_util::stream::{BoxStream, StreamExt};
-use mesh_login::Login;
-use reqwest::header::{ACCEPT, AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
-use reqwest::{Client, Response, StatusCode};
-use serde::Deserialize;
-use tokio::time::timeout;
+use mesh_login::{HUB, Login};
+use reqwest::header::{ACCEPT, HeaderMap, HeaderValue};
+use reqwest::{Method, Response, Url};
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, timeout};
 
-use super::challenge::Challenge;
-use super::connect::{DOCKER_DIR, connect};
-use super::error::{RegistryError, cause};
+use super::download::Download;
+use super::endpoint::{Endpoint, quota};
+use super::error::RegistryError;
+use super::holds::Holds;
 use super::image_name::ImageName;
+use super::settings::Settings;
+use super::transport::{Location, Transport};
+use crate::{Descriptor, Digest, Followed, ImageError, ManifestChain, manifest_chain};
 
 /// Value of the `Accept` header for manifests: the OCI and Docker media types for single-platform and multi-platform
 /// images.
@@ -26,61 +25,53 @@ const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vn
                          application/vnd.docker.distribution.manifest.list.v2+json, \
                          application/vnd.docker.distribution.manifest.v2+json";
 
-/// Maximum size of a manifest, configuration or token response, in bytes.
-const DOCUMENT_MAX: usize = 8 << 20;
-/// Timeout for downloading a manifest, image configuration or token. For a layer download, it applies only until the
+/// Timeout for downloading a manifest or image configuration from one endpoint. For a layer, it applies only until the
 /// response headers arrive.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of bytes read from an error response.
-const REASON_MAX: usize = 4 << 10;
+/// Timeout for a mirror to resolve a tag. A deployment waits ten seconds, and Docker Hub needs the rest of them.
+const MIRROR_LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A registry client for one image.
 #[derive(Debug)]
 pub struct Registry {
-    client: Client,
-    /// Base URL of the registry, such as `https://HOST`.
-    address: String,
     name: ImageName,
+    settings: Settings,
+    mirrors: Vec<Candidate>,
+    home: Candidate,
+    /// Number of mirrors that have failed, which later requests for this image skip.
+    failed_mirrors: AtomicUsize,
+}
+
+/// An endpoint that is connected when it is first needed.
+#[derive(Debug)]
+struct Candidate {
+    location: Location,
     login: Option<Login>,
-    /// Value of the `Authorization` header, obtained in response to the registry's most recent authentication
-    /// challenge.
-    authorization: Mutex<Option<HeaderValue>>,
+    endpoint: OnceCell<Endpoint>,
 }
 
-/// The body of a registry's error response.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Errors {
-    errors: Vec<ErrorEntry>,
-    /// Error message in the format that token servers use.
-    details: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct ErrorEntry {
-    code: String,
-    message: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Token {
-    token: String,
-    access_token: String,
+impl Candidate {
+    /// Returns the candidate for a mirror, which gets no login.
+    fn mirror(url: &Url) -> Self {
+        let location = Location {
+            name: url.authority().to_owned(),
+            host: url.authority().to_owned(),
+            base: Some(url.clone()),
+        };
+        Self { location, login: None, endpoint: OnceCell::new() }
+    }
 }
 
 impl Registry {
     /// Creates a client for the registry of `name`, using the Docker settings in `docker_dir`. Fails if the settings
     /// are unreadable or invalid.
-    pub async fn open(
-        name: ImageName,
-        login: Option<Login>,
-        docker_dir: &Path,
-    ) -> Result<Self, RegistryError> {
-        let (client, scheme) = connect(name.host(), docker_dir).await?;
-        let address = format!("{scheme}://{}", name.host());
-        Ok(Self { client, address, name, login, authorization: Mutex::default() })
+    pub fn open(name: ImageName, login: Option<Login>, docker_dir: &Path) -> Result<Self, RegistryError> {
+        let settings = Settings::read(docker_dir)?;
+        let mirrors =
+            settings.mirrors.iter().filter(|_| name.registry == HUB).map(Candidate::mirror).collect();
+        let location = Location { name: name.registry.clone(), host: name.host().to_owned(), base: None };
+        let home = Candidate { location, login, endpoint: OnceCell::new() };
+        Ok(Self { name, settings, mirrors, home, failed_mirrors: AtomicUsize::new(0) })
     }
 
     /// Returns the name of the image that this client pulls.
@@ -88,14 +79,61 @@ impl Registry {
         &self.name
     }
 
+    /// Fails if the registry and all of its mirrors require this node to wait before its next pull.
+    pub fn check_holds(&self) -> Result<(), RegistryError> {
+        let holds = Holds::of_node();
+        let check = |it: &Candidate| {
+            holds.check(&quota(&it.location.name, it.login.as_ref(), &Method::GET), Instant::now())
+        };
+        if self.mirrors.iter().any(|mirror| check(mirror).is_ok()) {
+            return Ok(());
+        }
+        check(&self.home)
+    }
+
     /// Verifies the credentials. Fails with `RegistryError::Login` if the registry rejects them.
     pub async fn check_login(&self) -> Result<(), RegistryError> {
-        match self.with_timeout(self.get("", "*/*")).await {
+        match self.send(&self.home, &Request::get("", &HeaderMap::new())).await {
             Err(RegistryError::Denied { registry, reason, .. }) => {
                 Err(RegistryError::Login { registry, reason })
             }
             other => other.map(drop),
         }
+    }
+
+    /// Returns the image's registry digest. Fails if the image is missing, access is denied, or a response is invalid.
+    ///
+    /// A HEAD request normally suffices, which Docker Hub does not count as a pull.
+    pub async fn resolve(&self) -> Result<Digest, RegistryError> {
+        let reference = self.name.digest.map_or_else(|| self.tag().to_owned(), |digest| digest.to_string());
+        let path = self.manifest_path(&reference);
+        let headers = accept_manifests();
+        let request = Request { method: Method::HEAD, ..Request::get(&path, &headers) };
+        match self.send_to_any(&request).await {
+            Ok(Reply { response, .. }) => {
+                let reported = response.headers().get("docker-content-digest");
+                if let Some(digest) = self.name.digest.or_else(|| reported?.to_str().ok()?.parse().ok()) {
+                    return Ok(digest);
+                }
+            }
+            // A response to HEAD has no body, so only a GET request yields the registry's reason.
+            Err(
+                RegistryError::NotFound { .. } | RegistryError::Denied { .. } | RegistryError::Refused { .. },
+            ) => {}
+            Err(error) => return Err(error),
+        }
+        match self.name.digest {
+            Some(_) => Ok(self.manifests().await?.digest()),
+            None => Ok(Digest::of(self.manifest(&reference).await?.as_bytes())),
+        }
+    }
+
+    /// Downloads the document with the registry digest `digest`, and returns the operating system and architecture of
+    /// each manifest in it. The list is empty if the image has no index.
+    pub async fn platforms(&self, digest: Digest) -> Result<Vec<(String, String)>, RegistryError> {
+        let document = self.manifest(&digest.to_string()).await?;
+        verify(document.as_bytes(), digest)?;
+        Ok(manifest_chain::platforms(&document))
     }
 
     /// Downloads the image's manifest and the OCI image indexes that refer to it. Fails if the image is missing, access
@@ -105,11 +143,10 @@ impl Registry {
     /// registry does not know `DIGEST`, this method fetches `TAG` instead. The ID of the fetched image must then equal
     /// `DIGEST`.
     pub async fn manifests(&self) -> Result<ManifestChain, RegistryError> {
-        let by_tag = self.name.tag.as_deref().unwrap_or("latest");
-        let Some(digest) = self.name.digest else { return self.follow(by_tag, None).await };
+        let Some(digest) = self.name.digest else { return self.follow(self.tag(), None).await };
         match self.follow(&digest.to_string(), Some(digest)).await {
             Err(RegistryError::NotFound { .. }) if self.name.tag.is_some() => {
-                let chain = self.follow(by_tag, None).await?;
+                let chain = self.follow(self.tag(), None).await?;
                 let found = chain.config().digest;
                 if found == digest {
                     Ok(chain)
@@ -121,196 +158,131 @@ impl Registry {
         }
     }
 
-    async fn follow(&self, first: &str, digest: Option<Digest>) -> Result<ManifestChain, RegistryError> {
-        let manifest = async |reference: &str| {
-            let path = format!("{}/manifests/{reference}", self.name.repository);
-            let document = self.document(&path, MANIFESTS).await?;
-            String::from_utf8(document).map_err(|_| self.invalid_response("the manifest is not valid UTF-8"))
-        };
-        let mut documents = vec![manifest(first).await?];
-        loop {
-            match ManifestChain::read(&documents, digest)? {
-                Followed::Complete(chain) => return Ok(chain),
-                Followed::Next(next) => documents.push(manifest(&next.to_string()).await?),
-            }
-        }
-    }
-
     /// Downloads an image configuration. Fails if the request fails or the content does not match the digest in
     /// `wanted`.
     pub async fn config(&self, wanted: &Descriptor) -> Result<Vec<u8>, RegistryError> {
-        let path = format!("{}/blobs/{}", self.name.repository, wanted.digest);
-        let config = self.document(&path, "*/*").await?;
-        let found = Digest::of(&config);
-        if found != wanted.digest {
-            return Err(ImageError::Digest { expected: wanted.digest, found }.into());
-        }
+        let config = self.document(&self.blob_path(wanted.digest), &HeaderMap::new()).await?;
+        verify(&config, wanted.digest)?;
         Ok(config)
     }
 
-    /// Starts downloading a layer. The stream is unverified and unbounded, so the caller must check its size and
-    /// digest.
-    pub async fn layer(
-        &self,
-        digest: Digest,
-    ) -> Result<BoxStream<'static, Result<Bytes, RegistryError>>, RegistryError> {
-        let path = format!("{}/blobs/{digest}", self.name.repository);
-        let response = self.with_timeout(self.get(&path, "*/*")).await?;
-        let registry = self.name.registry.clone();
-        let connection_error = move |error: reqwest::Error| unreachable(&registry, &error);
-        Ok(response.bytes_stream().map(move |part| part.map_err(&connection_error)).boxed())
+    /// Prepares the download of a layer.
+    pub fn layer(&self, layer: &Descriptor) -> Download<'_> {
+        Download::new(self, layer.clone())
     }
 
-    async fn document(&self, path: &str, accept: &str) -> Result<Vec<u8>, RegistryError> {
-        self.with_timeout(async { self.read(self.get(path, accept).await?, DOCUMENT_MAX).await }).await
+    /// Requests a blob, and returns the response as soon as its headers have arrived.
+    pub(super) async fn blob(&self, digest: Digest, headers: &HeaderMap) -> Result<Response, RegistryError> {
+        Ok(self.send_to_any(&Request::get(&self.blob_path(digest), headers)).await?.response)
     }
 
-    /// Limits a request to `RESPONSE_TIMEOUT` in total, even if the registry keeps sending data.
-    async fn with_timeout<T>(
-        &self,
-        pending: impl Future<Output = Result<T, RegistryError>>,
-    ) -> Result<T, RegistryError> {
-        timeout(RESPONSE_TIMEOUT, pending).await.unwrap_or_else(|_| {
-            let reason = format!("no complete response within {} s", RESPONSE_TIMEOUT.as_secs());
-            Err(RegistryError::Unreachable { registry: self.name.registry.clone(), reason })
+    fn tag(&self) -> &str {
+        self.name.tag.as_deref().unwrap_or("latest")
+    }
+
+    fn manifest_path(&self, reference: &str) -> String {
+        format!("{}/manifests/{reference}", self.name.repository)
+    }
+
+    fn blob_path(&self, digest: Digest) -> String {
+        format!("{}/blobs/{digest}", self.name.repository)
+    }
+
+    async fn follow(&self, first: &str, digest: Option<Digest>) -> Result<ManifestChain, RegistryError> {
+        let mut documents = vec![self.manifest(first).await?];
+        loop {
+            match ManifestChain::read(&documents, digest)? {
+                Followed::Complete(chain) => return Ok(chain),
+                Followed::Next(next) => documents.push(self.manifest(&next.to_string()).await?),
+            }
+        }
+    }
+
+    async fn manifest(&self, reference: &str) -> Result<String, RegistryError> {
+        let document = self.document(&self.manifest_path(reference), &accept_manifests()).await?;
+        String::from_utf8(document).map_err(|_| RegistryError::Broken {
+            registry: self.name.registry.clone(),
+            reason: "the manifest is not valid UTF-8".to_owned(),
         })
     }
 
-    async fn read(&self, mut response: Response, limit: usize) -> Result<Vec<u8>, RegistryError> {
-        let mut whole = Vec::new();
-        while let Some(part) = response.chunk().await.map_err(|error| self.connection_error(&error))? {
-            if whole.len() + part.len() > limit {
-                return Err(self.invalid_response(format!("the document is larger than {limit} bytes")));
-            }
-            whole.extend_from_slice(&part);
-        }
-        Ok(whole)
+    async fn document(&self, path: &str, headers: &HeaderMap) -> Result<Vec<u8>, RegistryError> {
+        let Reply { transport, response } = self.send_to_any(&Request::get(path, headers)).await?;
+        within(RESPONSE_TIMEOUT, &transport.name, transport.read(response)).await
     }
 
-    /// Sends a GET request. After a 401 response, authenticates and retries once.
-    async fn get(&self, path: &str, accept: &str) -> Result<Response, RegistryError> {
-        let url = format!("{}/v2/{path}", self.address);
-        let mut authenticated = false;
-        loop {
-            let mut request = self.client.get(&url).header(ACCEPT, accept);
-            let authorization = self.authorization.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            if let Some(value) = authorization {
-                request = request.header(AUTHORIZATION, value);
-            }
-            let response = request.send().await.map_err(|error| self.connection_error(&error))?;
-            match response.status() {
-                StatusCode::OK => return Ok(response),
-                StatusCode::UNAUTHORIZED if !authenticated => self.authorize(response).await?,
-                _ => return Err(self.response_error(response).await),
-            }
-            authenticated = true;
-        }
-    }
-
-    /// Obtains and stores the `Authorization` header that the challenge in `response` requires.
-    async fn authorize(&self, response: Response) -> Result<(), RegistryError> {
-        let challenges = response.headers().get_all(WWW_AUTHENTICATE);
-        let challenge = challenges.iter().find_map(|value| Challenge::read(value.to_str().ok()?));
-        let basic = |login: &Login| format!("{}:{}", login.username, login.password);
-        let text = match (challenge, &self.login) {
-            (Some(_), Some(login)) if !login.registry_token.is_empty() => {
-                format!("Bearer {}", login.registry_token)
-            }
-            (Some(Challenge::Basic), Some(login)) => format!("Basic {}", STANDARD.encode(basic(login))),
-            (Some(Challenge::Bearer { realm, service, scope }), _) => {
-                format!("Bearer {}", self.token(&realm, &service, &scope).await?)
-            }
-            (Some(Challenge::Basic) | None, _) => return Err(self.response_error(response).await),
-        };
-        let mut value = HeaderValue::try_from(text)
-            .map_err(|_| self.invalid_response("the token contains invalid characters"))?;
-        value.set_sensitive(true);
-        *self.authorization.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
-        Ok(())
-    }
-
-    /// Requests a bearer token from the token server, anonymously if there are no credentials.
-    async fn token(&self, realm: &str, service: &str, scope: &str) -> Result<String, RegistryError> {
-        let mut query = vec![("service", service)];
-        query.extend((!scope.is_empty()).then_some(("scope", scope)));
-        let request = match &self.login {
-            Some(login) if !login.identity_token.is_empty() => {
-                let grant = [("grant_type", "refresh_token"), ("client_id", "meshd")];
-                let proof = ("refresh_token", login.identity_token.as_str());
-                self.client
-                    .post(realm)
-                    .form(&query.into_iter().chain(grant).chain([proof]).collect::<Vec<_>>())
-            }
-            Some(login) => {
-                self.client.get(realm).query(&query).basic_auth(&login.username, Some(&login.password))
-            }
-            None => self.client.get(realm).query(&query),
-        };
-        let response = request.send().await.map_err(|error| self.connection_error(&error))?;
-        if response.status() != StatusCode::OK {
-            return Err(self.response_error(response).await);
-        }
-        let body = self.read(response, DOCUMENT_MAX).await?;
-        let token: Token = serde_json::from_slice(&body)
-            .map_err(|_| self.invalid_response("cannot parse the token response"))?;
-        Ok(if token.token.is_empty() { token.access_token } else { token.token })
-    }
-
-    /// Converts an unsuccessful response into an error.
-    async fn response_error(&self, mut response: Response) -> RegistryError {
-        let (status, mut text) = (response.status(), Vec::new());
-        while text.len() < REASON_MAX
-            && let Ok(Some(part)) = response.chunk().await
+    /// Sends a request to each mirror and then to the registry, until one succeeds. Returns the registry's error.
+    async fn send_to_any(&self, request: &Request<'_>) -> Result<Reply<'_>, RegistryError> {
+        let limit = if request.method == Method::HEAD { MIRROR_LOOKUP_TIMEOUT } else { RESPONSE_TIMEOUT };
+        for (index, mirror) in
+            self.mirrors.iter().enumerate().skip(self.failed_mirrors.load(Ordering::Relaxed))
         {
-            text.extend_from_slice(&part[..part.len().min(REASON_MAX - text.len())]);
-        }
-        let errors: Errors = serde_json::from_slice(&text).unwrap_or_default();
-        let explanation = errors.errors.into_iter().next().map(|error| {
-            let code = error.code.to_lowercase().replace('_', " ");
-            if error.message.is_empty() { code } else { format!("{code}: {}", error.message) }
-        });
-        let explanation = explanation.or(Some(errors.details).filter(|details| !details.is_empty()));
-        let reason: String = explanation.unwrap_or_else(|| status.to_string()).chars().take(256).collect();
-        let ImageName { registry, repository, tag, digest } = &self.name;
-        let tag = tag.as_ref().filter(|_| digest.is_none()).map(|tag| format!(":{tag}"));
-        let digest = digest.map(|digest| format!("@{digest}"));
-        let image = format!("{registry}/{repository}{}", tag.or(digest).unwrap_or_default());
-        let registry = registry.clone();
-        match status {
-            StatusCode::NOT_FOUND => RegistryError::NotFound { image, reason },
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                RegistryError::Denied { image, registry, reason }
+            match within(limit, &mirror.location.name, self.send(mirror, request)).await {
+                Ok(reply) => return Ok(reply),
+                Err(error) => {
+                    tracing::info!(mirror = mirror.location.name, %error, "a registry mirror has failed")
+                }
             }
-            _ => RegistryError::Refused { registry, status: status.as_u16(), reason },
+            self.failed_mirrors.fetch_max(index + 1, Ordering::Relaxed);
         }
+        let reply = self.send(&self.home, request).await;
+        // If the registry fails too, the next request starts with the mirrors again.
+        if reply.is_err() {
+            self.failed_mirrors.store(0, Ordering::Relaxed);
+        }
+        reply
     }
 
-    fn connection_error(&self, error: &reqwest::Error) -> RegistryError {
-        unreachable(&self.name.registry, error)
-    }
-
-    fn invalid_response(&self, reason: impl Into<String>) -> RegistryError {
-        RegistryError::Broken { registry: self.name.registry.clone(), reason: reason.into() }
+    async fn send<'a>(&self, to: &'a Candidate, request: &Request<'_>) -> Result<Reply<'a>, RegistryError> {
+        let connect = || async {
+            let transport = Transport::connect(&to.location, &self.settings).await?;
+            Ok::<_, RegistryError>(Endpoint::new(transport, self.name.clone(), to.login.clone()))
+        };
+        let exchange = async {
+            let endpoint = to.endpoint.get_or_try_init(connect).await?;
+            let response = endpoint.request(&request.method, request.path, request.headers).await?;
+            Ok(Reply { transport: &endpoint.transport, response })
+        };
+        within(RESPONSE_TIMEOUT, &to.location.name, exchange).await
     }
 }
 
-fn unreachable(registry: &str, error: &reqwest::Error) -> RegistryError {
-    let reason = match cause(error) {
-        reason if reason.starts_with("invalid peer certificate") => {
-            format!(
-                "{reason} (to trust the registry, save its CA certificate as \
-                 {DOCKER_DIR}/certs.d/{registry}/ca.crt)"
-            )
-        }
-        // rustls reports `InvalidContentType` if the response is not TLS, for example because the registry uses plain
-        // HTTP.
-        reason if reason.contains("InvalidContentType") => {
-            format!(
-                "the registry does not use TLS (to allow plain HTTP, add the registry to \
-                 insecure-registries in {DOCKER_DIR}/daemon.json)"
-            )
-        }
-        reason => reason,
-    };
-    RegistryError::Unreachable { registry: registry.to_owned(), reason }
+struct Request<'a> {
+    method: Method,
+    /// The path after `/v2/`.
+    path: &'a str,
+    headers: &'a HeaderMap,
+}
+
+impl<'a> Request<'a> {
+    fn get(path: &'a str, headers: &'a HeaderMap) -> Self {
+        Self { method: Method::GET, path, headers }
+    }
+}
+
+/// A successful response, and the transport on which it has arrived.
+struct Reply<'a> {
+    transport: &'a Transport,
+    response: Response,
+}
+
+fn accept_manifests() -> HeaderMap {
+    HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(MANIFESTS))])
+}
+
+fn verify(content: &[u8], expected: Digest) -> Result<(), ImageError> {
+    let found = Digest::of(content);
+    if found == expected { Ok(()) } else { Err(ImageError::Digest { expected, found }) }
+}
+
+/// Limits an exchange with `registry` to `limit` in total, even if the registry keeps sending data.
+async fn within<T>(
+    limit: Duration,
+    registry: &str,
+    pending: impl Future<Output = Result<T, RegistryError>>,
+) -> Result<T, RegistryError> {
+    timeout(limit, pending).await.unwrap_or_else(|_| {
+        let reason = format!("no complete response within {} s", limit.as_secs());
+        Err(RegistryError::Unreachable { registry: registry.to_owned(), reason })
+    })
 }

@@ -1,5 +1,7 @@
 //! Errors of the registry client.
 
+use std::time::Duration;
+
 use crate::ImageError;
 
 /// An error in a request to a registry. The messages follow Docker's where there is an equivalent.
@@ -40,6 +42,20 @@ pub enum RegistryError {
         /// The registry's error message.
         reason: String,
     },
+    /// The registry requires this node to wait, normally because of a pull limit.
+    #[error(
+        "registry {registry} returned status {status}: {reason}; this node waits {} s before its next attempt. A login or \
+         a registry mirror may have a higher limit",
+        wait.as_secs_f64().ceil()
+    )]
+    Limited {
+        registry: String,
+        status: u16,
+        /// The registry's error message.
+        reason: String,
+        /// Time until this node contacts the registry again.
+        wait: Duration,
+    },
     /// The registry's response is malformed or too large.
     #[error("registry {registry} sent an invalid response: {reason}")]
     Broken { registry: String, reason: String },
@@ -55,6 +71,13 @@ pub enum RegistryError {
     /// This machine's registry settings are unreadable or invalid.
     #[error("{path}: {reason}")]
     Settings { path: String, reason: String },
+}
+
+impl RegistryError {
+    /// Returns the error for a settings file that cannot be used.
+    pub(super) fn settings(path: &std::path::Path, reason: impl std::fmt::Display) -> Self {
+        Self::Settings { path: path.display().to_string(), reason: reason.to_string() }
+    }
 }
 
 /// Returns the message of the innermost source of `error`. That message is the most specific one.

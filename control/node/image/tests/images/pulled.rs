@@ -107,3 +107,20 @@ fn repeated_layer_is_downloaded_and_used_only_once() {
     let read = |layer: &std::path::PathBuf| std::fs::read_to_string(layer.join("a")).unwrap();
     assert_eq!(store.resolve("app").unwrap().layers.iter().map(read).collect::<Vec<_>>(), ["one", "two"]);
 }
+
+#[test]
+fn finished_layer_of_failed_pull_is_not_downloaded_again() {
+    let (_dir, store) = super::store::store();
+    let base = Layer::default().file("a", "a").build();
+    let top = Layer::default().file("b", "b").build();
+    let text = config(&[&base, &top]);
+    let chain = chain(&text, &[&base, &top]);
+    let layers = vec![Some(store.spool_layer(base.as_slice(), &chain.layers()[0]).unwrap()), None];
+    let config = text.clone().into_bytes();
+    store
+        .keep_layers(PulledImage { reference: "app".to_owned(), chain: chain.clone(), config, layers })
+        .unwrap();
+    let missing = store.missing_layers(&chain, text.as_bytes()).unwrap();
+    assert!(missing[0].is_none() && missing[1].is_some());
+    assert!(store.list().unwrap().is_empty());
+}

@@ -1,55 +1,86 @@
 //! Tests of the registry client against correct and faulty local registries.
 
-use std::path::PathBuf;
+mod settings;
+mod transfers;
+
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Path, Query};
+use axum::extract::{Path, Query, Request};
 use axum::http::{HeaderMap, StatusCode};
+use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use futures_util::stream::{self, TryStreamExt};
+use futures_util::stream;
 use mesh_image::registry::{ImageName, Registry, RegistryError};
-use mesh_image::{Digest, ImageError};
+use mesh_image::{Descriptor, Digest, ImageError};
 use mesh_login::Login;
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
-/// A local image registry that uses plain HTTP, together with Docker settings that list the registry as insecure.
+/// A registry on loopback that uses plain HTTP, together with a directory for Docker's settings.
 struct Server {
     host: String,
     settings: TempDir,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
 impl Server {
     async fn start(routes: impl FnOnce(&str) -> Router) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let host = listener.local_addr().unwrap().to_string();
-        let routes = routes(&host);
+        let server = Self::at(listener.local_addr().unwrap().to_string());
+        let requests = Arc::clone(&server.requests);
+        let record = move |request: Request, next: Next| {
+            let authorization = request.headers().get("authorization").map_or("", |it| it.to_str().unwrap());
+            let line = format!("{} {} {authorization}", request.method(), request.uri().path());
+            requests.lock().unwrap().push(line.trim_end().to_owned());
+            next.run(request)
+        };
+        let routes = Router::new().fallback_service(routes(&server.host)).layer(from_fn(record));
         tokio::spawn(async move { axum::serve(listener, routes).await });
-        Self::at(host)
+        server
     }
 
     fn at(host: String) -> Self {
-        let settings = tempfile::tempdir().unwrap();
-        let text = json!({"insecure-registries": [host], "live-restore": true}).to_string();
-        std::fs::write(settings.path().join("daemon.json"), text).unwrap();
-        Self { host, settings }
+        Self { host, settings: tempfile::tempdir().unwrap(), requests: Arc::default() }
     }
 
-    async fn open(&self, image: &str, login: Option<Login>) -> Result<Registry, RegistryError> {
+    fn configure(&self, settings: &serde_json::Value) {
+        std::fs::write(self.settings.path().join("daemon.json"), settings.to_string()).unwrap();
+    }
+
+    fn url(&self, path: &str) -> String {
+        format!("http://{}{path}", self.host)
+    }
+
+    /// Returns the method, the path and the `Authorization` header of each request so far.
+    fn requests(&self) -> Vec<String> {
+        self.requests.lock().unwrap().clone()
+    }
+
+    fn open(&self, image: &str, login: Option<Login>) -> Registry {
         let name = ImageName::parse(&format!("{}/{image}", self.host)).unwrap();
-        Registry::open(name, login, self.settings.path()).await
+        Registry::open(name, login, self.settings.path()).unwrap()
     }
 
     async fn refusal(&self, image: &str, login: Option<Login>) -> RegistryError {
-        self.open(image, login).await.unwrap().manifests().await.unwrap_err()
+        self.open(image, login).manifests().await.unwrap_err()
     }
+}
+
+async fn download(registry: &Registry, layer: &Descriptor) -> Result<Vec<u8>, RegistryError> {
+    let mut download = registry.layer(layer);
+    let mut whole = Vec::new();
+    while let Some(part) = download.next().await? {
+        whole.extend(part);
+    }
+    Ok(whole)
 }
 
 fn login(password: &str) -> Login {
@@ -62,6 +93,19 @@ const CONFIG: &[u8] = b"{}";
 fn manifest() -> String {
     let described = |blob: &[u8]| json!({"digest": Digest::of(blob), "size": blob.len()});
     json!({"schemaVersion": 2, "config": described(CONFIG), "layers": [described(LAYER)]}).to_string()
+}
+
+/// Returns the HTTP routes of a fake registry that serves the same image under every name, without a login.
+fn public_image() -> Router {
+    let serve = async |Path(path): Path<String>| {
+        let digest = [("docker-content-digest", Digest::of(manifest().as_bytes()).to_string())];
+        if path.contains("/manifests/") {
+            (digest, manifest()).into_response()
+        } else {
+            LAYER.into_response()
+        }
+    };
+    Router::new().route("/v2/{*path}", get(serve))
 }
 
 /// Returns the HTTP routes of a fake registry that serves one image. The registry requires a valid bearer token.
@@ -97,18 +141,16 @@ fn image(host: &str) -> Router {
 #[tokio::test]
 async fn pull_requires_valid_credentials() {
     let server = Server::start(image).await;
-    let registry = server.open("app:1", Some(login("secret"))).await.unwrap();
+    let registry = server.open("app:1", Some(login("secret")));
     let chain = registry.manifests().await.unwrap();
     assert_eq!(chain.digest(), Digest::of(manifest().as_bytes()));
     assert_eq!(registry.config(chain.config()).await.unwrap(), CONFIG);
-    let layer: Vec<Bytes> =
-        registry.layer(chain.layers()[0].digest).await.unwrap().try_collect().await.unwrap();
-    assert_eq!(layer.concat(), LAYER);
+    assert_eq!(download(&registry, &chain.layers()[0]).await.unwrap(), LAYER);
 
     // Request the image as `TAG@IMAGE_ID`. A registry cannot look up an image by ID. The client therefore fetches the
     // manifest by tag and then verifies the image ID.
     let by_id = |id: &[u8]| format!("app:1@{}", Digest::of(id));
-    let found = server.open(&by_id(CONFIG), Some(login("secret"))).await.unwrap().manifests().await.unwrap();
+    let found = server.open(&by_id(CONFIG), Some(login("secret"))).manifests().await.unwrap();
     assert_eq!(found, chain);
     let other = server.refusal(&by_id(b"other"), Some(login("secret"))).await;
     assert!(matches!(other, RegistryError::Image(ImageError::Digest { .. })), "{other}");
@@ -136,7 +178,7 @@ async fn invalid_and_oversized_manifests_are_rejected() {
         let manifests = async move |Path(tag): Path<String>| match tag.as_str() {
             "endless" => endless().into_response(),
             "page" => "<html>".into_response(),
-            "busy" => (StatusCode::TOO_MANY_REQUESTS, "slow down").into_response(),
+            "busy" => (StatusCode::TOO_MANY_REQUESTS, [("retry-after", "60")]).into_response(),
             _ => manifest().into_response(),
         };
         Router::new().route("/v2/app/manifests/{tag}", get(manifests))
@@ -145,8 +187,8 @@ async fn invalid_and_oversized_manifests_are_rejected() {
     for (image, expected_text) in [
         ("app:endless", "the document is larger than"),
         ("app:page", "invalid manifest"),
-        ("app:busy", "status 429"),
         (&format!("app@{}", Digest::of(b"other")), "digest mismatch"),
+        ("app:busy", "status 429"),
     ] {
         let refused = server.refusal(image, None).await.to_string();
         assert!(refused.contains(expected_text), "{image}: {refused}");
@@ -157,9 +199,8 @@ async fn invalid_and_oversized_manifests_are_rejected() {
 async fn hung_or_stopped_registry_is_reported_unreachable() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let server = Server::at(listener.local_addr().unwrap().to_string());
-    let open = server.open("app", None);
+    let hangs = server.open("app", None);
     tokio::time::pause();
-    let hangs = open.await.unwrap();
     let begun = tokio::time::Instant::now();
     assert!(matches!(hangs.manifests().await, Err(RegistryError::Unreachable { .. })));
     assert!(begun.elapsed() <= Duration::from_mins(1));
@@ -167,13 +208,4 @@ async fn hung_or_stopped_registry_is_reported_unreachable() {
     drop(listener);
     let away = server.refusal("app", None).await.to_string();
     assert!(away.starts_with(&format!("registry {} is unreachable: ", server.host)), "{away}");
-}
-
-#[tokio::test]
-async fn registry_requires_tls_by_default() {
-    let server = Server::start(image).await;
-    let name = ImageName::parse(&format!("{}/app:1", server.host)).unwrap();
-    let strict = Registry::open(name, Some(login("secret")), &PathBuf::from("/nonexistent")).await.unwrap();
-    let refused = strict.manifests().await.unwrap_err().to_string();
-    assert!(refused.contains("does not use TLS"), "{refused}");
 }

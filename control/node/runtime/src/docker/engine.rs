@@ -23,6 +23,8 @@ use nix::libc::{SIGHUP, SIGUSR1, SIGUSR2};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 
 use super::config::{DockerConfig, LABEL_OWNER, LABEL_TASK};
+use super::image_pull::refusal_status;
+use super::image_records::ImageRecords;
 use crate::error::{Origin, RuntimeError};
 use crate::mutex::locked;
 
@@ -36,6 +38,8 @@ const CREATE_TIMEOUT: Duration = Duration::from_mins(10);
 const SETTINGS_LIFETIME: Duration = Duration::from_secs(10);
 /// The HTTP status that this client puts into its error when the Docker Engine does not respond.
 const UNAVAILABLE: u16 = 503;
+/// The value in the engine's `DriverStatus` that marks the containerd image store.
+const CONTAINERD_STORE: &str = "io.containerd.snapshotter.v1";
 /// Error texts that mean that the engine's host has run out of a resource or has an I/O error.
 const SHORTAGE_ERRORS: [&str; 5] = [
     "no space left on device",
@@ -45,8 +49,8 @@ const SHORTAGE_ERRORS: [&str; 5] = [
     "input/output error",
 ];
 /// Substrings of Docker Engine error messages. Each means that a registry, or a component of the engine, is unreachable
-/// or overloaded.
-const UNREACHABLE_ERRORS: [&str; 10] = [
+/// or overloaded. [`refusal_status`] recognises the errors of a registry that responds.
+const UNREACHABLE_ERRORS: [&str; 8] = [
     "context deadline exceeded",
     "connection refused",
     "no such host",
@@ -55,8 +59,6 @@ const UNREACHABLE_ERRORS: [&str; 10] = [
     "i/o timeout",
     "client.timeout exceeded",
     "transport is closing",
-    "toomanyrequests",
-    "received unexpected http status: 5",
 ];
 
 /// A container that this runtime created.
@@ -74,6 +76,8 @@ pub struct Settings {
     pub log_driver: String,
     /// Directory of the engine's images, containers and volumes.
     pub root_dir: PathBuf,
+    /// Whether the engine keeps its images in containerd, instead of in its classic image store.
+    pub has_containerd_store: bool,
 }
 
 /// A client for one Docker Engine. Clones share the connection.
@@ -84,6 +88,8 @@ pub struct Engine {
     owner: String,
     client: Arc<Mutex<Option<Docker>>>,
     settings: Arc<Mutex<Option<(Instant, Settings)>>>,
+    /// The digests by which this node knows the engine's images.
+    pub(super) records: ImageRecords,
 }
 
 impl Engine {
@@ -94,6 +100,7 @@ impl Engine {
             owner: config.owner(),
             client: Arc::default(),
             settings: Arc::default(),
+            records: ImageRecords::new(config.data_dir.join("image-digests")),
         }
     }
 
@@ -181,6 +188,12 @@ impl Engine {
         let settings = Settings {
             log_driver: info.logging_driver.unwrap_or_default(),
             root_dir: info.docker_root_dir.unwrap_or_default().into(),
+            has_containerd_store: info
+                .driver_status
+                .iter()
+                .flatten()
+                .flatten()
+                .any(|it| it == CONTAINERD_STORE),
         };
         *locked(&self.settings) = Some((Instant::now(), settings.clone()));
         Ok(settings)
@@ -262,17 +275,23 @@ impl Engine {
 
     /// Inspects an image. Returns `None` if the engine does not have it.
     ///
-    /// If `reference` has the form `NAME@DIGEST`, the digest is first looked up as an image ID. If no image has that
-    /// ID, the whole reference is looked up.
+    /// The digest in `NAME@DIGEST`, or a digest alone, may be an image ID or a registry digest. It may also be one that
+    /// only this node's records link to the image.
     pub async fn image(&self, reference: &str) -> Result<Option<ImageInspect>, RuntimeError> {
         let inspect =
             async |name: &str| self.call(async |docker| found(docker.inspect_image(name).await)).await;
-        if let Some((_, id)) = reference.split_once('@')
-            && let Some(found) = inspect(id).await?
+        let digest = reference.split_once('@').map_or(reference, |(_, digest)| digest);
+        if digest != reference
+            && let Some(found) = inspect(digest).await?
         {
             return Ok(Some(found));
         }
-        inspect(reference).await
+        if let Some(found) = inspect(reference).await? {
+            return Ok(Some(found));
+        }
+        let Ok(digest) = digest.parse() else { return Ok(None) };
+        let Some(record) = self.records.get(digest).await? else { return Ok(None) };
+        inspect(&record.engine_id.to_string()).await
     }
 }
 
@@ -297,6 +316,7 @@ pub fn origin_of(status: u16, message: &str) -> Origin {
     let is_unreachable = |message: String| UNREACHABLE_ERRORS.iter().any(|text| message.contains(text));
     match status {
         _ if is_engine_shortage(status, message) || is_unreachable(message.to_lowercase()) => Origin::Node,
+        _ if refusal_status(message).is_some() => Origin::Node,
         400 => Origin::Spec,
         // Status 409 means that the container name is already in use, or that a container is still being removed. Both
         // are problems of the node, not of the task.
@@ -314,6 +334,11 @@ mod tests {
         let full = "write /var/lib/docker/x: no space left on device";
         for (status, message) in [(500, full), (409, "Conflict. The container name is in use"), (503, "")] {
             assert_eq!(origin_of(status, message), Origin::Node, "{message}");
+        }
+        for limited in
+            ["toomanyrequests: slow down", "unexpected status from GET request to h: 429 Too Many Requests"]
+        {
+            assert_eq!(origin_of(500, limited), Origin::Node, "{limited}");
         }
         let user = "unable to find user nobody2: no matching entries in passwd file";
         for (status, message) in [(500, user), (404, "")] {

@@ -2,34 +2,28 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use async_trait::async_trait;
-use bollard::auth::DockerCredentials;
-use bollard::models::{CreateImageInfo, ImageDeleteResponseItem, ImageInspect, ImageSummary};
+use bollard::models::{ImageDeleteResponseItem, ImageInspect, ImageSummary};
 use bollard::query_parameters::{
-    CreateImageOptions, ImportImageOptions, ListContainersOptions, ListImagesOptions, RemoveImageOptions,
-    TagImageOptions,
+    ImportImageOptions, ListContainersOptions, ListImagesOptions, RemoveImageOptions, TagImageOptions,
 };
 use bollard::{Docker, body_try_stream};
 use futures_util::StreamExt;
-use mesh_image::{Digest, ImageError, Store};
-use mesh_login::registry_of;
-use serde_json::{Value, json};
-use tokio::time::timeout;
+use mesh_image::{Digest, ImageError, Store, manifest_entries};
+use serde_json::Value;
 
-use super::DockerConfig;
-use super::engine::{Engine, is_engine_shortage};
+use super::engine::Engine;
+use super::image_records::ImageRecord;
+use super::image_summary::{bytes, details, summary, tags};
 use super::images::{body, image_id};
+use super::{DockerConfig, image_pull};
 use crate::blocking::{blocking, finished};
-use crate::error::{Origin, RuntimeError};
+use crate::error::RuntimeError;
 use crate::files::{random_id, remove_dir_all};
-use crate::images::registries::{Login, PullStep, RegistryError, Steps, login_for};
+use crate::images::registries::{Login, Steps, with_logins};
 use crate::images::transfer::{self, Receiver};
 use crate::images::{Details, Images, Import, Loaded, Removal, Removed, Summary};
-
-/// Maximum time between two progress messages of a pull.
-const PULL_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The image store of a node's Docker Engine.
 #[derive(Debug, Clone)]
@@ -80,15 +74,33 @@ impl DockerImages {
         taken
     }
 
-    /// Loads an image from `store` into the engine, omitting the layers that the engine already has.
+    /// Loads an image from `store` into the engine, and records the digests that the engine does not keep.
     async fn load_into_engine(&self, store: Store, image: &Loaded) -> Result<(), RuntimeError> {
-        let known = self.common_layers(&store.inspect(&image.id.to_string())?.document).await?;
-        // First try to load an image archive that omits the layers that the Docker Engine already has. If that fails,
-        // load the full archive, because some of Docker's storage backends need every layer.
-        if !known.is_empty() && self.load(send(store.clone(), image, known)).await.is_ok() {
-            return Ok(());
+        let name = image.references.iter().find(|name| name.contains('@')).cloned();
+        let manifests = store.manifests(name.as_deref().unwrap_or_default())?;
+        let loaded = self.load_missing_layers(store, image).await?;
+        let unknown = || ImageError::NoSuchImage { name: image.id.to_string() };
+        let record = ImageRecord {
+            engine_id: loaded.first().ok_or_else(unknown)?.id,
+            id: image.id,
+            name: name.filter(|_| !manifests.is_empty()),
+            manifests,
+        };
+        self.engine.records.add(record).await
+    }
+
+    /// Loads an image from `store` into the engine, omitting the layers that the engine already has.
+    async fn load_missing_layers(&self, store: Store, image: &Loaded) -> Result<Vec<Loaded>, RuntimeError> {
+        // The containerd image store needs every layer, and so do some storage drivers of the classic store.
+        if !self.engine.settings().await?.has_containerd_store {
+            let known = self.common_layers(&store.inspect(&image.id.to_string())?.document).await?;
+            if !known.is_empty()
+                && let Ok(loaded) = self.load(send(store.clone(), image, known)).await
+            {
+                return Ok(loaded);
+            }
         }
-        self.load(send(store, image, BTreeSet::new())).await.map(drop)
+        self.load(send(store, image, BTreeSet::new())).await
     }
 
     /// Returns which of an image's layers are already present in the Docker Engine. `document` is the image's
@@ -114,53 +126,44 @@ impl DockerImages {
         let missing = || ImageError::NoSuchImage { name: name.to_owned() };
         Ok(self.engine.image(name).await?.ok_or_else(missing)?)
     }
-}
 
-fn without_placeholders(references: Vec<String>) -> Vec<String> {
-    references.into_iter().filter(|reference| !reference.contains("<none>")).collect()
-}
+    /// Returns the engine's ID if `name` is or has a digest, which the engine may not know. Returns a tag as it is.
+    async fn engine_name(&self, name: &str) -> Result<String, RuntimeError> {
+        if !name.contains("sha256:") {
+            return Ok(name.to_owned());
+        }
+        Ok(self.find(name).await?.id.unwrap_or_default())
+    }
 
-fn bytes(size: Option<i64>) -> u64 {
-    size.and_then(|size| u64::try_from(size).ok()).unwrap_or(0)
-}
+    /// Returns the manifests that the engine's archive of `name` lacks, and that a receiver needs to verify its digest.
+    async fn missing_manifests(&self, name: &str, engine_name: &str) -> Result<Vec<String>, RuntimeError> {
+        let digest = name.split_once('@').map(|(_, digest)| digest).filter(|digest| *digest != engine_name);
+        let Some(Ok(digest)) = digest.map(str::parse) else { return Ok(Vec::new()) };
+        if let Some(record) = self.engine.records.get(digest).await? {
+            return Ok(record.manifests);
+        }
+        let record = |login| image_pull::record_manifests(&self.engine, name, login);
+        with_logins(name, None, record).await.map_err(|error| {
+            tracing::info!(image = name, %error, "cannot send an image, because its manifests are unavailable");
+            ImageError::NoSuchImage { name: name.to_owned() }.into()
+        })
+    }
 
-fn summary(image: ImageSummary) -> Result<Summary, RuntimeError> {
-    let created = jiff::Timestamp::from_second(image.created).unwrap_or_default();
-    Ok(Summary {
-        id: image_id(Some(&image.id))?,
-        references: without_placeholders(image.repo_tags),
-        digests: without_placeholders(image.repo_digests),
-        created: created.to_string(),
-        size: bytes(Some(image.size)),
-        layers: Vec::new(),
-        labels: image.labels.into_iter().collect(),
-    })
-}
+    async fn list_in_engine(&self, options: ListImagesOptions) -> Result<Vec<ImageSummary>, RuntimeError> {
+        self.engine.call(async |docker| docker.list_images(Some(options)).await).await
+    }
 
-fn details(image: ImageInspect) -> Result<Details, RuntimeError> {
-    let layers = image.root_fs.and_then(|root| root.layers).unwrap_or_default();
-    let config = image.config.unwrap_or_default();
-    let created = image.created.unwrap_or_default();
-    Ok(Details {
-        document: json!({
-            "architecture": image.architecture,
-            "author": image.author,
-            "config": config,
-            "created": created,
-            "history": [{"comment": image.comment}],
-            "os": image.os,
-            "rootfs": {"type": "layers", "diff_ids": layers},
-        }),
-        summary: Summary {
-            id: image_id(image.id.as_ref())?,
-            references: without_placeholders(image.repo_tags.unwrap_or_default()),
-            digests: without_placeholders(image.repo_digests.unwrap_or_default()),
-            created,
-            size: bytes(image.size),
-            layers: Vec::new(),
-            labels: config.labels.unwrap_or_default().into_iter().collect(),
-        },
-    })
+    /// Removes the records of the images that the engine no longer has.
+    async fn remove_stale_records(&self) -> Result<(), RuntimeError> {
+        // Read the records first, so that a record that is added in the meantime does not seem stale.
+        let records = self.engine.records.all().await?;
+        let images = self.list_in_engine(ListImagesOptions { all: true, ..Default::default() }).await?;
+        let ids: BTreeSet<Digest> = images.iter().filter_map(|image| image.id.parse().ok()).collect();
+        for (digest, _) in records.iter().filter(|(_, record)| !ids.contains(&record.engine_id)) {
+            self.engine.records.remove(*digest).await?;
+        }
+        Ok(())
+    }
 }
 
 fn removed(items: Vec<ImageDeleteResponseItem>) -> Removed {
@@ -175,9 +178,9 @@ fn removed(items: Vec<ImageDeleteResponseItem>) -> Removed {
 #[async_trait]
 impl Images for DockerImages {
     async fn list(&self) -> Result<Vec<Summary>, RuntimeError> {
-        let none = None::<ListImagesOptions>;
-        let listed = self.engine.call(async |docker| docker.list_images(none).await).await?;
-        listed.into_iter().map(summary).collect()
+        let listed = self.list_in_engine(ListImagesOptions::default()).await?;
+        let records = self.engine.records.all().await?;
+        listed.into_iter().map(|image| summary(image, &records)).collect()
     }
 
     async fn directory(&self) -> Result<PathBuf, RuntimeError> {
@@ -185,7 +188,7 @@ impl Images for DockerImages {
     }
 
     async fn inspect(&self, name: &str) -> Result<Details, RuntimeError> {
-        details(self.find(name).await?)
+        details(self.find(name).await?, &self.engine.records.all().await?)
     }
 
     async fn load(&self, archive: Receiver) -> Result<Vec<Loaded>, RuntimeError> {
@@ -201,6 +204,10 @@ impl Images for DockerImages {
         let output = self.engine.transfer(request).await?;
         let mut loaded: Vec<Loaded> = Vec::new();
         for line in output.lines() {
+            // The containerd image store reports success for an image that it cannot run.
+            if line.starts_with("Error unpacking image") {
+                return Err(ImageError::Archive { reason: line.to_owned() }.into());
+            }
             let reference = line.strip_prefix("Loaded image: ");
             let Some(name) = reference.or_else(|| line.strip_prefix("Loaded image ID: ")) else { continue };
             let id = image_id(self.find(name).await?.id.as_ref())?;
@@ -225,23 +232,20 @@ impl Images for DockerImages {
 
     async fn save(&self, names: Vec<String>) -> Result<Receiver, RuntimeError> {
         let mut chosen = Vec::new();
+        let mut manifests = Vec::new();
         for name in names {
-            let found = self.find(&name).await?;
-            let id = found.id.unwrap_or_default();
-            match name.split_once('@') {
-                // Export the image by its ID, because the Docker Engine does not accept a reference of the form
-                // `NAME@IMAGE_ID`. The exported archive then does not contain the image's name.
-                Some((_, digest)) if digest == id => chosen.push(id),
-                // The image was requested as `NAME@DIGEST`. Return `NoSuchImage`, so that the requesting node pulls the
-                // image from the registry. That node could not verify the digest of an exported image, because Docker's
-                // archive omits the registry manifest.
-                Some(_) => return Err(ImageError::NoSuchImage { name }.into()),
-                None => chosen.push(name),
-            }
+            self.find(&name).await?;
+            let engine_name = self.engine_name(&name).await?;
+            manifests.extend(self.missing_manifests(&name, &engine_name).await?);
+            chosen.push(engine_name);
         }
+        let proof = manifest_entries(&manifests)?;
         let (sender, receiver) = transfer::channel();
         let engine = self.engine.clone();
         tokio::spawn(async move {
+            if !proof.is_empty() && !sender.send(proof.into()).await {
+                return;
+            }
             let request = async |docker: Docker| {
                 let chosen: Vec<_> = chosen.iter().map(String::as_str).collect();
                 let mut archive = std::pin::pin!(docker.export_images(&chosen));
@@ -266,43 +270,41 @@ impl Images for DockerImages {
         let reference = mesh_core::image::normalize(reference).map_err(ImageError::from)?;
         let (repo, tag) = reference.rsplit_once(':').unwrap_or((&reference, "latest"));
         let options = TagImageOptions { repo: Some(repo.to_owned()), tag: Some(tag.to_owned()) };
-        self.engine.call(async |docker| docker.tag_image(name, Some(options)).await).await
+        let name = self.engine_name(name).await?;
+        self.engine.call(async |docker| docker.tag_image(&name, Some(options)).await).await
     }
 
     async fn remove(&self, name: &str, force: bool) -> Result<Removed, RuntimeError> {
+        let removed = self.remove_in_engine(&self.engine_name(name).await?, force).await?;
+        self.remove_stale_records().await?;
+        Ok(removed)
+    }
+
+    async fn prune(&self, all: bool, selected: BTreeSet<Digest>) -> Result<Removed, RuntimeError> {
+        let mut listed =
+            self.list_in_engine(ListImagesOptions { shared_size: true, ..Default::default() }).await?;
+        let records = self.engine.records.all().await?;
+        let is_wanted = |image: Summary| selected.contains(&image.id) && (all || image.references.is_empty());
+        listed.retain(|image| summary(image.clone(), &records).is_ok_and(is_wanted));
+        // The engine's prune request cannot be limited to a list of images.
+        let removed = self.remove_unused(listed).await?;
+        self.remove_stale_records().await?;
+        Ok(removed)
+    }
+
+    async fn pull(&self, reference: &str, login: Option<Login>, steps: Steps) -> Result<(), RuntimeError> {
+        with_logins(reference, login, |login| image_pull::pull(&self.engine, reference, login, &steps)).await
+    }
+}
+
+impl DockerImages {
+    async fn remove_in_engine(&self, name: &str, force: bool) -> Result<Removed, RuntimeError> {
         let options = RemoveImageOptions { force, ..Default::default() };
         let gone =
             self.engine.call(async |docker| docker.remove_image(name, Some(options), None).await).await;
         Ok(removed(gone?))
     }
 
-    async fn prune(&self, all: bool, selected: BTreeSet<Digest>) -> Result<Removed, RuntimeError> {
-        let options = ListImagesOptions { shared_size: true, ..Default::default() };
-        let listed = self.engine.call(async |docker| docker.list_images(Some(options)).await).await?;
-        let is_wanted =
-            |image: &ImageSummary| all || without_placeholders(image.repo_tags.clone()).is_empty();
-        let is_selected =
-            |image: &ImageSummary| image.id.parse().is_ok_and(|id: Digest| selected.contains(&id));
-        // The engine's prune request cannot be limited to a list of images.
-        self.remove_unused(listed.into_iter().filter(is_wanted).filter(is_selected).collect()).await
-    }
-
-    async fn pull(&self, reference: &str, login: Option<Login>, steps: Steps) -> Result<(), RuntimeError> {
-        let login = login_for(reference, login).await?.map(credentials);
-        let pulled = self.pull_from_registry(reference, login.clone(), &steps).await;
-        let pulled = match (pulled, reference.split_once('@')) {
-            // The pull of `NAME@DIGEST` failed, so retry with just `NAME`. The digest may be an image ID, which
-            // registries cannot look up. The caller verifies the image before running it.
-            (Err(error), Some((name, _))) if error.origin() != Origin::Node => {
-                self.pull_from_registry(name, login, &steps).await
-            }
-            (pulled, _) => pulled,
-        };
-        pulled.map_err(|error| into_registry_error(reference, error))
-    }
-}
-
-impl DockerImages {
     /// Removes the given images, except those that a container uses.
     async fn remove_unused(&self, images: Vec<ImageSummary>) -> Result<Removed, RuntimeError> {
         let options = ListContainersOptions { all: true, ..Default::default() };
@@ -310,11 +312,11 @@ impl DockerImages {
         let used: BTreeSet<_> = containers.into_iter().filter_map(|container| container.image_id).collect();
         let mut all = Removed::default();
         for image in images.into_iter().filter(|image| !used.contains(&image.id)) {
-            let tags = without_placeholders(image.repo_tags);
+            let tags = tags(image.repo_tags);
             let names = if tags.is_empty() { vec![image.id] } else { tags };
             let mut size = bytes(Some(image.size - image.shared_size.max(0)));
             for name in names {
-                match self.remove(&name, false).await {
+                match self.remove_in_engine(&name, false).await {
                     Ok(removed) => all.removals.extend(removed.removals),
                     // The image was not removed by this call, so it frees no space. Either a container has started to
                     // use the image (409), or another client has removed it (404).
@@ -326,80 +328,6 @@ impl DockerImages {
         }
         Ok(all)
     }
-
-    async fn pull_from_registry(
-        &self,
-        reference: &str,
-        login: Option<DockerCredentials>,
-        steps: &Steps,
-    ) -> Result<(), RuntimeError> {
-        let options = CreateImageOptions { from_image: Some(reference.to_owned()), ..Default::default() };
-        let request = async |docker: Docker| {
-            let mut progress = docker.create_image(Some(options), None, login);
-            while let Some(step) =
-                timeout(PULL_IDLE_TIMEOUT, progress.next()).await.map_err(|_| idle_timeout_error())?
-            {
-                // Report the pull's progress. Ignore a send error, which only means that the progress receiver was
-                // dropped.
-                let _ = steps.send(pull_step(step?));
-            }
-            Ok(())
-        };
-        self.engine.call(request).await
-    }
-}
-
-/// Converts an engine error from a pull into a registry error, unless the engine is unavailable or out of resources.
-fn into_registry_error(reference: &str, error: RuntimeError) -> RuntimeError {
-    match error {
-        RuntimeError::Engine { status, reason, origin } if !is_engine_shortage(status, &reason) => {
-            match origin {
-                Origin::Node => {
-                    let registry = registry_of(reference).to_owned();
-                    match refusal_status(&reason) {
-                        Some(status) => RegistryError::Refused { registry, status, reason }.into(),
-                        None => RegistryError::Unreachable { registry, reason }.into(),
-                    }
-                }
-                Origin::Spec | Origin::Task => RegistryError::Engine { reason }.into(),
-            }
-        }
-        other => other,
-    }
-}
-
-/// Returns the HTTP status for a temporary registry failure, based on the Docker Engine's error message `reason`. The
-/// status is 429 for a rate limit and 503 for a server error. Returns `None` for other errors.
-fn refusal_status(reason: &str) -> Option<u16> {
-    let has = |words: &str| reason.to_lowercase().contains(words);
-    has("toomanyrequests").then_some(429).or_else(|| has("unexpected http status: 5").then_some(503))
-}
-
-/// Converts a login into the engine's credentials type.
-fn credentials(login: Login) -> DockerCredentials {
-    DockerCredentials {
-        username: Some(login.username),
-        password: Some(login.password),
-        serveraddress: Some(login.registry),
-        identitytoken: Some(login.identity_token).filter(|token| !token.is_empty()),
-        registrytoken: Some(login.registry_token).filter(|token| !token.is_empty()),
-        ..DockerCredentials::default()
-    }
-}
-
-fn pull_step(step: CreateImageInfo) -> PullStep {
-    let detail = step.progress_detail.unwrap_or_default();
-    PullStep {
-        id: step.id.unwrap_or_default(),
-        status: step.status.unwrap_or_default(),
-        current: bytes(detail.current),
-        total: bytes(detail.total),
-    }
-}
-
-fn idle_timeout_error() -> bollard::errors::Error {
-    let error = format!("the pull made no progress for {} s: i/o timeout", PULL_IDLE_TIMEOUT.as_secs());
-    bollard::errors::Error::DockerStreamError { error }
 }
 
 /// Streams a tar archive of `image` from `store`. The archive omits the layers in `known`.
@@ -424,6 +352,9 @@ fn send(store: Store, image: &Loaded, known: BTreeSet<Digest>) -> Receiver {
 #[cfg(test)]
 mod tests {
     use std::io::Read;
+    use std::time::Duration;
+
+    use tokio::time::timeout;
 
     use super::*;
 

@@ -1,6 +1,8 @@
 //! Access to image registries, using Docker's settings (`/etc/docker`) and credentials (`~/.docker/config.json`).
 
+use std::collections::VecDeque;
 use std::path::Path;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use mesh_image::Digest;
@@ -13,6 +15,18 @@ use tokio::time::timeout;
 
 use crate::blocking::blocking;
 use crate::error::RuntimeError;
+use crate::mutex::locked;
+
+/// Maximum number of images whose platforms are cached.
+const CACHED_PLATFORMS_MAX: usize = 256;
+/// Maximum number of platforms that are kept for one image.
+const PLATFORMS_MAX: usize = 64;
+
+/// The operating systems and architectures that an image supports. Empty if its registry does not list them.
+pub type Platforms = Vec<(String, String)>;
+
+/// The platforms of the images that were looked up last, by registry digest.
+static CACHED_PLATFORMS: Mutex<VecDeque<(Digest, Platforms)>> = Mutex::new(VecDeque::new());
 
 /// A channel for the progress messages of an image pull. The receiver may be dropped. The channel is unbounded because
 /// a pull sends few messages.
@@ -32,29 +46,51 @@ pub struct PullStep {
     pub total: u64,
 }
 
-/// The description of an image in a registry.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RemoteImage {
-    /// The manifest digest, which identifies the image permanently.
-    pub digest: Digest,
-    /// The supported operating systems and architectures. Empty if the registry does not list them.
-    pub platforms: Vec<(String, String)>,
+/// Resolves a reference to its current digest, which costs no pull. Fails if the registry returns an error or takes
+/// longer than `limit`.
+pub async fn look_up(reference: &str, login: Option<Login>, limit: Duration) -> Result<Digest, RuntimeError> {
+    within(limit, reference, with_logins(reference, login, |login| resolve(reference, login))).await
 }
 
-/// Resolves a reference to its current digest and platforms. Fails if the registry returns an error or takes longer
-/// than `limit`.
-pub async fn look_up(
+/// Works like [`look_up`], but uses no credentials at all.
+pub async fn look_up_anonymously(reference: &str, limit: Duration) -> Result<Digest, RuntimeError> {
+    within(limit, reference, resolve(reference, None)).await
+}
+
+async fn resolve(reference: &str, login: Option<Login>) -> Result<Digest, RuntimeError> {
+    Ok(open(reference, login).await?.resolve().await?)
+}
+
+/// Returns the platforms of the image with the registry digest `digest` in the repository of `reference`. Downloads
+/// them only once, because a registry may count that as a pull. Fails as [`look_up`] does.
+pub async fn platforms(
     reference: &str,
+    digest: Digest,
     login: Option<Login>,
     limit: Duration,
-) -> Result<RemoteImage, RuntimeError> {
-    let lookup = async { Ok::<_, RuntimeError>(open(reference, login).await?.manifests().await?) };
-    let timed_out = |_| {
-        let reason = format!("no response within {limit:?}");
-        RegistryError::Unreachable { registry: registry_of(reference).to_owned(), reason }
-    };
-    let chain = timeout(limit, lookup).await.map_err(timed_out)??;
-    Ok(RemoteImage { digest: chain.digest(), platforms: chain.platforms() })
+) -> Result<Platforms, RuntimeError> {
+    if let Some((_, platforms)) = locked(&CACHED_PLATFORMS).iter().find(|(known, _)| *known == digest) {
+        return Ok(platforms.clone());
+    }
+    let download = |login| async move { Ok(open(reference, login).await?.platforms(digest).await?) };
+    let mut platforms = within(limit, reference, with_logins(reference, login, download)).await?;
+    platforms.retain(|(os, architecture)| os.len() + architecture.len() <= 64);
+    platforms.truncate(PLATFORMS_MAX);
+    let mut cached = locked(&CACHED_PLATFORMS);
+    cached.push_front((digest, platforms.clone()));
+    cached.truncate(CACHED_PLATFORMS_MAX);
+    Ok(platforms)
+}
+
+async fn within<T>(
+    limit: Duration,
+    reference: &str,
+    pending: impl Future<Output = Result<T, RuntimeError>>,
+) -> Result<T, RuntimeError> {
+    timeout(limit, Box::pin(pending)).await.map_err(|_| RegistryError::Unreachable {
+        registry: registry_of(reference).to_owned(),
+        reason: format!("no response within {limit:?}"),
+    })?
 }
 
 /// Returns whether `reference` may name a local image, which was loaded directly onto nodes and is in no registry.
@@ -86,25 +122,56 @@ pub async fn check_login(login: Login) -> Result<(), RuntimeError> {
             format!("{host:?} is not a registry host: it must contain a dot or a port, or be localhost");
         return Err(RuntimeError::Invalid { field: "address", reason });
     }
-    let name = ImageName::parse(&image).map_err(mesh_image::ImageError::from)?;
-    Ok(Registry::open(name, Some(login), Path::new(DOCKER_DIR)).await?.check_login().await?)
+    Ok(open(&image, Some(login)).await?.check_login().await?)
 }
 
-/// Opens a client for the registry of `reference`, with the credentials from `login_for`.
+/// Opens a client for the registry of `reference`, which uses exactly this `login`.
 pub(crate) async fn open(reference: &str, login: Option<Login>) -> Result<Registry, RuntimeError> {
     let name = ImageName::parse(reference).map_err(mesh_image::ImageError::from)?;
-    let login = login_for(reference, login).await?;
-    Ok(Registry::open(name, login, Path::new(DOCKER_DIR)).await?)
+    blocking(move || Ok(Registry::open(name, login, Path::new(DOCKER_DIR))?)).await
 }
 
-/// Returns the credentials for the registry of `reference`. Uses `given` if it belongs to that registry. Otherwise
-/// looks in the Docker configuration of the daemon's user.
-pub(crate) async fn login_for(reference: &str, given: Option<Login>) -> Result<Option<Login>, RuntimeError> {
+/// Runs `attempt` with the `given` login, if that belongs to the registry of `reference`.
+///
+/// Without such a login, or after a denial, runs `attempt` with the login in the Docker configuration of the daemon's
+/// user, or else with none. A stored login may have expired, while a node's credential helper always has a valid one.
+pub(crate) async fn with_logins<T, F: Future<Output = Result<T, RuntimeError>>>(
+    reference: &str,
+    given: Option<Login>,
+    attempt: impl Fn(Option<Login>) -> F,
+) -> Result<T, RuntimeError> {
+    let mut first_denial = None;
     if let Some(login) = given.filter(|login| login.is_for(reference)) {
-        return Ok(Some(login));
+        match Box::pin(attempt(Some(login))).await {
+            Err(error) if is_denial(&error) => first_denial = Some(error),
+            done => return done,
+        }
     }
-    let reference = reference.to_owned();
-    blocking(move || Ok(ConfigFile::of_user().find(&reference))).await
+    let image = reference.to_owned();
+    let own = blocking(move || Ok(ConfigFile::of_user().find(&image))).await?;
+    let (own, problem) = match own {
+        Ok(own) => (own, None),
+        Err(error) => {
+            tracing::warn!(%error, "cannot read this node's registry login; continuing without it");
+            (None, Some(error))
+        }
+    };
+    let mut error = match Box::pin(attempt(own)).await {
+        Err(error) if is_denial(&error) => first_denial.unwrap_or(error),
+        done => return done,
+    };
+    if let Some(problem) = problem
+        && let RuntimeError::Registry(RegistryError::Denied { reason, .. } | RegistryError::Engine { reason }) =
+            &mut error
+    {
+        *reason = format!("{reason} (the node's own login is unusable: {problem})");
+    }
+    Err(error)
+}
+
+/// Returns whether another login might avoid `error`. A Docker Engine does not tell a denial from a missing image.
+fn is_denial(error: &RuntimeError) -> bool {
+    matches!(error, RuntimeError::Registry(RegistryError::Denied { .. } | RegistryError::Engine { .. }))
 }
 
 #[cfg(test)]
@@ -129,6 +196,17 @@ mod tests {
             refused.starts_with(&format!("registry {registry} is unreachable: Connection refused")),
             "{refused}"
         );
+    }
+
+    #[tokio::test]
+    async fn denied_login_is_followed_by_one_attempt_without_it() {
+        let expired =
+            Login { password: "expired".into(), registry: "denies.test".into(), ..Login::default() };
+        let attempt = async |login: Option<Login>| match login {
+            Some(_) => Err(RegistryError::Engine { reason: "denied".into() }.into()),
+            None => Ok("public"),
+        };
+        assert_eq!(with_logins("denies.test/app:1", Some(expired), attempt).await.unwrap(), "public");
     }
 
     #[test]

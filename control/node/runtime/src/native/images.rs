@@ -11,7 +11,7 @@ use super::provisioner::Provisioner;
 use super::pull::pull;
 use super::{NativeConfig, image};
 use crate::error::RuntimeError;
-use crate::images::registries::{Login, Steps};
+use crate::images::registries::{Login, Steps, with_logins};
 use crate::images::transfer::{self, Receiver};
 use crate::images::{Images, Import};
 
@@ -150,7 +150,7 @@ impl Images for NativeImages {
         if image::is_built_in(reference) {
             return Ok(());
         }
-        pull(self, reference, login, &steps).await
+        with_logins(reference, login, |login| pull(self, reference, login, &steps)).await
     }
 
     async fn prune(&self, all: bool, selected: BTreeSet<Digest>) -> Result<Removed, RuntimeError> {

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::time::Duration;
 
-use futures_util::stream::{self, StreamExt, TryStreamExt};
+use futures_util::stream::{self, StreamExt};
 use mesh_image::registry::{Registry, RegistryError};
 use mesh_image::{Descriptor, PulledImage};
 use tokio::time::timeout;
@@ -12,7 +12,7 @@ use super::images::NativeImages;
 use crate::error::RuntimeError;
 use crate::images::Images;
 use crate::images::registries::{self, Login, PullStep, Steps};
-use crate::images::transfer::{self, ForwardError, PART_TIMEOUT};
+use crate::images::transfer::{self, Sender};
 
 /// Maximum number of concurrent layer downloads per image pull. Docker's default limit is also 3.
 const CONCURRENT_DOWNLOADS: usize = 3;
@@ -24,7 +24,7 @@ const LAYER_BASE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Number of downloaded bytes between two progress updates of a layer.
 const PROGRESS_STEP_BYTES: u64 = 1 << 20;
 
-/// Pulls an image, even if the node already has one with this name. Reports progress to `steps`.
+/// Pulls an image, even if the node already has one with this name. Uses exactly this `login`. Reports progress to `steps`.
 pub async fn pull(
     images: &NativeImages,
     reference: &str,
@@ -41,21 +41,27 @@ pub async fn pull(
     let (wanted, text) = (chain.clone(), config.clone());
     let missing = images.with(move |store| Ok(store.missing_layers(&wanted, &text)?)).await?;
     let mut downloads = Vec::new();
-    for (layer, missing) in chain.layers().iter().zip(missing) {
-        let id = short(layer);
-        report(steps, &id, if missing.is_some() { "Pulling fs layer" } else { "Already exists" });
+    for (index, (layer, missing)) in chain.layers().iter().zip(missing).enumerate() {
+        report(steps, &short(layer), if missing.is_some() { "Pulling fs layer" } else { "Already exists" });
         let registry = &registry;
-        downloads.push(async move {
-            match missing {
-                Some(layer) => fetch(images, registry, layer, &id, steps).await.map(Some),
-                None => Ok(None),
-            }
-        });
+        downloads
+            .extend(missing.map(|layer| async move { (index, fetch(images, registry, layer, steps).await) }));
     }
-    let layers: Vec<_> = stream::iter(downloads).buffered(CONCURRENT_DOWNLOADS).try_collect().await?;
-    let pulled = chain.layers().iter().zip(&layers).filter(|(_, file)| file.is_some());
-    let pulled: Vec<_> = pulled.map(|(layer, _)| short(layer)).collect();
-    let image = PulledImage { reference: reference.to_owned(), chain, config, layers };
+    let layers = chain.layers().iter().map(|_| None).collect();
+    let mut image = PulledImage { reference: reference.to_owned(), chain, config, layers };
+    let mut downloads = stream::iter(downloads).buffer_unordered(CONCURRENT_DOWNLOADS);
+    let mut pulled = Vec::new();
+    while let Some((index, download)) = downloads.next().await {
+        match download {
+            Ok(file) => image.layers[index] = Some(file),
+            Err(error) => {
+                drop(downloads);
+                keep_layers(images, image).await;
+                return Err(error);
+            }
+        }
+        pulled.push(short(&image.chain.layers()[index]));
+    }
     images.with(move |store| Ok(store.add_pulled(image)?)).await?;
     for layer in &pulled {
         report(steps, layer, "Pull complete");
@@ -66,43 +72,61 @@ pub async fn pull(
     Ok(())
 }
 
-/// Downloads one layer into a temporary file in the image store. Fails if the download stalls or is too slow.
+/// Stores the finished layers of a pull that has failed.
+async fn keep_layers(images: &NativeImages, image: PulledImage) {
+    if image.layers.iter().any(Option::is_some)
+        && let Err(error) = images.with(move |store| Ok(store.keep_layers(image)?)).await
+    {
+        tracing::info!(%error, "cannot keep the layers of a failed pull");
+    }
+}
+
+/// Downloads one layer into a temporary file in the image store. Fails if the download breaks repeatedly or is too slow.
 async fn fetch(
     images: &NativeImages,
     registry: &Registry,
     layer: Descriptor,
-    id: &str,
     steps: &Steps,
 ) -> Result<File, RuntimeError> {
-    let (total, digest) = (layer.size, layer.digest);
-    let (mut current, mut reported) = (0, 0);
-    let mut parts = registry.layer(digest).await?.inspect_ok(|part| {
+    let (sender, receiver) = transfer::channel();
+    let wanted = layer.clone();
+    let spooled = images.with(move |store| Ok(store.spool_layer(receiver, &wanted)?));
+    let both = async { tokio::join!(download(registry, &layer, sender, steps), spooled) };
+    let limit = LAYER_BASE_TIMEOUT + Duration::from_secs(layer.size / BYTES_PER_SECOND_MIN);
+    let (downloaded, spooled) = timeout(limit, both).await.map_err(|_| RegistryError::Unreachable {
+        registry: registry.name().registry.clone(),
+        reason: format!("download of layer {} timed out after {} s", layer.digest, limit.as_secs()),
+    })?;
+    // A failed download also makes the image store fail, so the download's error is the real cause.
+    downloaded?;
+    let file = spooled?;
+    report(steps, &short(&layer), "Download complete");
+    Ok(file)
+}
+
+/// Sends the data of a layer to `sender`. Succeeds if the receiver stops early, because it then reports its own error.
+async fn download(
+    registry: &Registry,
+    layer: &Descriptor,
+    sender: Sender,
+    steps: &Steps,
+) -> Result<(), RegistryError> {
+    let mut download = registry.layer(layer);
+    let mut current = 0;
+    let mut reported = 0;
+    while let Some(part) = download.next().await? {
         current += part.len() as u64;
         if current - reported >= PROGRESS_STEP_BYTES {
             reported = current;
-            let (id, status) = (id.to_owned(), "Downloading".to_owned());
-            let _ = steps.send(PullStep { id, status, current, total });
+            let status = "Downloading".to_owned();
+            let _ = steps.send(PullStep { id: short(layer), status, current, total: layer.size });
         }
-    });
-    let (sender, receiver) = transfer::channel();
-    let spooled = images.with(move |store| Ok(store.spool_layer(receiver, &layer)?));
-    let both = async { tokio::join!(sender.forward(&mut parts), spooled) };
-    let timed_out = |time: Duration| {
-        let reason = format!("download of layer {digest} timed out after {} s", time.as_secs());
-        RegistryError::Unreachable { registry: registry.name().registry.clone(), reason }
-    };
-    let limit = LAYER_BASE_TIMEOUT + Duration::from_secs(total / BYTES_PER_SECOND_MIN);
-    let (sent, spooled) = timeout(limit, both).await.map_err(|_| timed_out(limit))?;
-    match sent {
-        Err(ForwardError::Stalled) => return Err(timed_out(PART_TIMEOUT).into()),
-        Err(ForwardError::Lost(error)) => return Err(error.into()),
-        // The download did not fail. Saving the layer to the image store may still have failed, which `spooled?` checks
-        // below.
-        Ok(_) => {}
+        if !sender.send(part).await {
+            return Ok(());
+        }
     }
-    let file = spooled?;
-    report(steps, id, "Download complete");
-    Ok(file)
+    sender.end().await;
+    Ok(())
 }
 
 fn report(steps: &Steps, id: &str, status: &str) {

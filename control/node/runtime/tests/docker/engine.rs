@@ -24,6 +24,7 @@ static ENGINES: AtomicU32 = AtomicU32::new(0);
 pub struct Engine {
     pub dir: PathBuf,
     cgroup: String,
+    program: &'static str,
     live_restore: bool,
     daemon: Mutex<Child>,
 }
@@ -44,12 +45,17 @@ pub fn shared() -> Arc<Engine> {
 impl Engine {
     /// Starts an engine. With `live_restore`, its containers survive an engine restart.
     pub fn start(live_restore: bool) -> Self {
+        Self::start_program("dockerd", live_restore)
+    }
+
+    /// Starts an engine by running `program`, which takes dockerd's arguments.
+    pub fn start_program(program: &'static str, live_restore: bool) -> Self {
         let number = ENGINES.fetch_add(1, Ordering::Relaxed);
         let cgroup = format!("mesh-docker-test-{}-{number}", std::process::id());
         let dir = std::env::temp_dir().join(&cgroup);
         fs::create_dir_all(&dir).expect("directory");
-        let daemon = Mutex::new(spawn(&dir, &cgroup, live_restore));
-        let engine = Self { dir, cgroup, live_restore, daemon };
+        let daemon = Mutex::new(spawn(program, &dir, &cgroup, live_restore));
+        let engine = Self { dir, cgroup, program, live_restore, daemon };
         engine.wait_ready();
         engine
     }
@@ -93,7 +99,7 @@ impl Engine {
     pub fn restart(&self) {
         let _old = fs::remove_file(self.dir.join("pid"));
         let _old = fs::remove_file(self.socket());
-        *self.daemon.lock().expect("lock") = spawn(&self.dir, &self.cgroup, self.live_restore);
+        *self.daemon.lock().expect("lock") = spawn(self.program, &self.dir, &self.cgroup, self.live_restore);
         self.wait_ready();
     }
 
@@ -109,10 +115,10 @@ impl Engine {
     }
 }
 
-fn spawn(dir: &Path, cgroup: &str, live_restore: bool) -> Child {
+fn spawn(program: &str, dir: &Path, cgroup: &str, live_restore: bool) -> Child {
     let log = File::options().create(true).append(true).open(dir.join("log")).expect("log");
     let at = |name: &str| dir.join(name).display().to_string();
-    Command::new("dockerd")
+    Command::new(program)
         .args(["--data-root", &at("data"), "--exec-root", &at("run"), "--pidfile", &at("pid")])
         .args(["--host", &format!("unix://{}", at("sock")), "--cgroup-parent", &format!("/{cgroup}")])
         // On a host with systemd, the default driver accepts only a slice as the parent.

@@ -29,7 +29,7 @@ fn root(node: &Node) -> Vec<u8> {
 }
 
 /// Returns a channel receiver that yields the bytes of `archive`.
-fn stream_archive(archive: Vec<u8>) -> Receiver {
+pub fn stream_archive(archive: Vec<u8>) -> Receiver {
     let (sender, receiver) = channel();
     tokio::spawn(async move {
         sender.send(Bytes::from(archive)).await;
@@ -38,7 +38,7 @@ fn stream_archive(archive: Vec<u8>) -> Receiver {
     receiver
 }
 
-async fn collect_archive(mut archive: Receiver) -> Vec<u8> {
+pub async fn collect_archive(mut archive: Receiver) -> Vec<u8> {
     let mut whole = Vec::new();
     while let Some(part) = archive.next().await {
         whole.extend_from_slice(&part.expect("part"));

@@ -8,4 +8,5 @@ mod images;
 mod lifecycle;
 mod options;
 mod recovery;
+mod stores;
 mod support;

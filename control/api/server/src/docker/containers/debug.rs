@@ -12,11 +12,13 @@ use futures_util::{FutureExt, Stream, StreamExt, TryStreamExt, stream};
 use mesh_api::engine::container::{ExecCreate, ExecCreated};
 use mesh_core::id::TaskId;
 use mesh_core::image::normalize;
+use mesh_core::image::source::Source;
 use mesh_rpc::entropy::SystemEntropy;
 use mesh_rpc::envelope::seal;
 use mesh_rpc::proto::{CreateDebugRequest, ObtainImageRequest, Piece, SaveImageRequest};
 use mesh_runtime::exec::{ExecCommand, ExecSession};
 use mesh_runtime::images::registries::Login;
+use mesh_runtime::images::source::Search;
 use mesh_runtime::logs::OutputStream;
 use mesh_runtime::{Runtime, debug};
 use tokio::sync::{mpsc, oneshot};
@@ -30,7 +32,7 @@ use super::{find_running, is_running};
 use crate::cluster::ClusterApi;
 use crate::cluster::nodes::expect_message;
 use crate::cluster::target::Target;
-use crate::docker::objects::image_pin;
+use crate::docker::objects::image_pin::{self, Resolution};
 use crate::docker::{DockerApi, registries};
 use crate::error::{ApiError, conflict};
 use crate::http::extract::{Json, Params, Path};
@@ -74,8 +76,8 @@ pub async fn create(
 
 /// Handles `POST /mesh/v1/containers/ID/debug-image`.
 ///
-/// Copies an image from a manager to the task's node. If no manager has the image, the node pulls it with the
-/// credentials in `X-Registry-Auth`.
+/// Gets an image to the task's node. The node pulls an image that is in a registry, with the credentials in
+/// `X-Registry-Auth`. It copies any other image from a manager, and also an image that it cannot pull.
 ///
 /// - `image`: the name of the image.
 pub async fn send_image(
@@ -87,17 +89,28 @@ pub async fn send_image(
     let (store, reference) = (api.cluster.manager()?.store(), image(&params)?);
     let task = store.find_container(&name).map_err(|error| ApiError::no_container(&name, error))?;
     let node = task.node.ok_or(ApiError::NoContainer { reference: name })?;
-    let mut first = ObtainImageRequest { reference: reference.clone(), ..ObtainImageRequest::default() };
-    let mut archive = None;
-    if let Some(copy) = image_pin::find(&api, &reference).await {
-        let wanted = SaveImageRequest { reference, known_layers: Vec::new() };
-        let mut source = api.cluster.node_client(&store, copy.node, IMAGE_TIMEOUT)?;
-        archive = Some(source.save_image(wanted).await?.into_inner());
+    let login = registries::login(&headers)?;
+    let resolution = image_pin::resolve(&api, Search::new(&reference, login.clone()), None).await;
+    let Resolution { found, on_managers } = resolution.ok_or(ApiError::NotManager)?;
+    let mut target = api.cluster.node_client(&store, node, IMAGE_TIMEOUT)?;
+    let first = ObtainImageRequest { reference: reference.clone(), ..ObtainImageRequest::default() };
+    let holder = if let Source::Local(copies) | Source::Fallback(copies) = &found.source {
+        copies.nodes.first().copied().ok_or(ApiError::NotManager)?
     } else {
-        first.pull = true;
-        first.login = registries::login(&headers)?.map(|login| login.to_json()).unwrap_or_default();
-    }
-    api.cluster.node_client(&store, node, IMAGE_TIMEOUT)?.obtain_image(messages(first, archive)).await?;
+        let login = login.map(|login| login.to_json()).unwrap_or_default();
+        let pulled = target
+            .obtain_image(messages(ObtainImageRequest { pull: true, login, ..first.clone() }, None))
+            .await;
+        match (pulled, on_managers.iter().max()) {
+            (Ok(_), _) => return Ok(StatusCode::NO_CONTENT),
+            (Err(_), Some(image)) => image.copy.node,
+            (Err(status), None) => return Err(status.into()),
+        }
+    };
+    let wanted = SaveImageRequest { reference, known_layers: Vec::new() };
+    let archive =
+        api.cluster.node_client(&store, holder, IMAGE_TIMEOUT)?.save_image(wanted).await?.into_inner();
+    target.obtain_image(messages(first, Some(archive))).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

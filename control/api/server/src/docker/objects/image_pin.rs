@@ -1,32 +1,28 @@
 //! Pins a service's image to a digest.
 //!
 //! All tasks then run the same image even if the tag moves, and nodes can verify an image that they fetch from another
-//! node or from a registry.
-//!
-//! A tag is looked up first in the images that the managers have, and then in its registry. Workers are not trusted,
-//! because they could give any image any name. Their images are therefore a last resort, used only if all workers that
-//! have the tag agree on the image. The user then gets a warning.
+//! node or from a registry. [`mesh_core::image::source`] decides which image a tag means.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mesh_api::engine::service::ServiceSpec;
 use mesh_api::mesh::ImageLookup;
 use mesh_convert::service::show_spec;
-use mesh_core::id::NodeId;
 use mesh_core::image::normalize;
+use mesh_core::image::source::{Copies, Facts, Origin, Precedence, Source, StoredCopy};
 use mesh_core::object::Service;
 use mesh_core::spec::{Role, ServiceSpec as Spec};
 use mesh_core::store::Store;
 use mesh_manager::image_finder::{self, FoundImage, Inventory};
-use mesh_manager::node_clients::NodeClients;
-use mesh_runtime::error::RuntimeError;
-use mesh_runtime::images::registries::{Login, may_be_local};
+use mesh_runtime::images::registries::Login;
+use mesh_runtime::images::source::{Found, Search};
 use mesh_runtime::native::is_built_in;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
 use crate::cluster::ClusterApi;
-use crate::docker::registries::query_registry;
 use crate::error::{ApiError, conflict};
 
 /// The digest that the API reports for images that are built into meshd or stored on a manager. Without a digest, Docker
@@ -39,31 +35,57 @@ pub const PLACEHOLDER_DIGEST: &str =
 /// reconnect after a leader change.
 const RECONNECT_DELAY: Duration = Duration::from_secs(2);
 
-/// The result of resolving an image name.
-#[derive(Debug, PartialEq, Eq)]
-enum Resolution {
-    /// The image's digest, as reported by a manager or the registry.
-    Known(String),
-    /// An image that only workers have.
-    WorkerOnly {
-        /// The ID of the image on the workers.
-        id: String,
-        /// One of the workers that have the image.
-        node: NodeId,
-        /// The reason why the registry lookup failed.
-        reason: String,
-    },
-    /// The image name could not be resolved to a digest. The string holds the reason.
-    Unknown(String),
-}
-
 /// The result of [`pin`].
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct Pinned {
     /// The image with its digest, or `None` if tasks run the image as the client has named it.
     pub image: Option<String>,
-    /// Set if the digest comes from a worker or cannot be determined.
+    /// The digest that the registry has reported for the tag, if the registry is the image's source.
+    pub registry_digest: Option<String>,
+    /// Set if the digest comes from a worker or from an earlier pull, or cannot be determined.
     pub warning: Option<String>,
+}
+
+/// The source of a tag, and the managers' images with that tag.
+#[derive(Debug, Clone)]
+pub struct Resolution {
+    pub found: Found,
+    pub on_managers: Vec<FoundImage>,
+}
+
+/// Everything on which a [`Resolution`] depends.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Question {
+    reference: String,
+    prefer_registry: bool,
+    planned_digest: Option<String>,
+    /// The login as JSON.
+    login: Option<String>,
+}
+
+/// The resolutions of one request. Services that share an image and a login get the same digest from one lookup.
+#[derive(Default)]
+pub struct Resolutions(Mutex<BTreeMap<Question, Arc<OnceCell<Option<Resolution>>>>>);
+
+impl Resolutions {
+    async fn get(
+        &self,
+        api: &ClusterApi,
+        reference: &str,
+        lookup: &ImageLookup,
+        login: Option<Login>,
+    ) -> Option<Resolution> {
+        let key = Question {
+            reference: reference.to_owned(),
+            prefer_registry: lookup.prefer_registry,
+            planned_digest: lookup.planned_digest.clone(),
+            login: login.as_ref().map(Login::to_json),
+        };
+        let cell = Arc::clone(self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(key).or_default());
+        let precedence = if lookup.prefer_registry { Precedence::Registry } else { Precedence::LocalImage };
+        let search = Search { precedence, ..Search::new(reference, login) };
+        cell.get_or_init(|| resolve(api, search, lookup.planned_digest.clone())).await.clone()
+    }
 }
 
 /// Resolves the image of `wanted` to a digest. `login` holds the registry credentials.
@@ -72,6 +94,7 @@ pub struct Pinned {
 /// also keeps the digest if the refresh fails. A service without a digest gets none, which would replace its tasks.
 pub async fn pin(
     api: &ClusterApi,
+    resolutions: &Resolutions,
     lookup: &ImageLookup,
     wanted: &mut ServiceSpec,
     current: Option<&Spec>,
@@ -88,87 +111,107 @@ pub async fn pin(
     let Ok(reference) = normalize(wanted.image()) else { return Pinned::default() };
     let current_image = current.map(|spec| spec.task.container.image.as_str());
     if !refresh && current.is_some_and(|it| normalize(show_spec(it).image()).as_ref() == Ok(&reference)) {
-        return Pinned { image: current_image.map(str::to_owned), warning: None };
+        return Pinned { image: current_image.map(str::to_owned), ..Pinned::default() };
     }
     let is_final = reference.contains('@') || current_image == Some(&reference) || is_built_in(&reference);
-    let Some((clients, store)) = nodes(api).filter(|_| lookup.resolve && !is_final) else {
+    if !lookup.resolve || is_final {
+        return Pinned::default();
+    }
+    let Some(resolution) = resolutions.get(api, &reference, lookup, login).await else {
         return Pinned::default();
     };
-    let ask =
-        async |role| image_finder::query_nodes(&clients, image_finder::nodes(&store, role), &reference).await;
-    let query_registry = async || Ok(query_registry(&reference, login).await?.digest.to_string());
-    let mut managers = ask(Role::Manager).await;
-    if managers.found.is_empty() && managers.is_incomplete {
+    let Ok(manager) = api.cluster.manager() else { return Pinned::default() };
+    let current_digest = current_image.and_then(|image| image.strip_prefix(&format!("{reference}@")));
+    choose_digest(&reference, &resolution, current_digest, &manager.store())
+}
+
+/// Finds the source of a tag. `planned_digest` stands in for the registry's response. Returns `None` if this node is
+/// not a manager.
+pub async fn resolve(
+    api: &ClusterApi,
+    search: Search<'_>,
+    planned_digest: Option<String>,
+) -> Option<Resolution> {
+    let clients = api.cluster.node_clients()?;
+    let store = api.cluster.manager().ok()?.store();
+    let reference = search.reference;
+    let query = |role| image_finder::query_nodes(&clients, image_finder::nodes(&store, role), reference);
+    let mut managers = query(Role::Manager).await;
+    if managers.found.is_empty() && managers.is_incomplete && planned_digest.is_none() {
         sleep(RECONNECT_DELAY).await;
-        managers = ask(Role::Manager).await;
+        managers = query(Role::Manager).await;
     }
-    let workers = async || ask(Role::Worker).await.found;
-    let resolution = resolve(&reference, managers.found, query_registry, workers).await;
-    let (digest, warning) = match resolution {
-        Resolution::Known(digest) => (digest, None),
-        Resolution::WorkerOnly { id, node, reason } => {
-            let name = store.node(node).map_or_else(String::new, |node| node.description.hostname.clone());
-            let warning = format!(
-                "using image {reference} from node {name} ({id}): no manager has the image, and the \
-                 registry lookup failed ({reason})"
-            );
-            (id, Some(warning))
+    let found = if let Some(digest) = planned_digest {
+        Found { source: Source::Registry(digest), refusal: None }
+    } else {
+        let facts = Facts { on_managers: managers.copies(), ..Facts::default() };
+        search.run_with_workers(facts, async { query(Role::Worker).await.copies() }).await
+    };
+    Some(Resolution { found, on_managers: managers.found })
+}
+
+/// Returns whether a manager stores an image named `reference`. Returns `false` if this node is not a manager.
+pub async fn is_on_manager(api: &ClusterApi, reference: &str) -> bool {
+    let Some(clients) = api.cluster.node_clients() else { return false };
+    let Ok(store) = api.cluster.manager().map(|manager| manager.store()) else { return false };
+    let managers = image_finder::nodes(&store, Role::Manager);
+    !image_finder::query_nodes(&clients, managers, reference).await.found.is_empty()
+}
+
+/// Returns the pin for the tag `reference`. `current` is the digest to which the service has pinned that tag so far.
+fn choose_digest(reference: &str, resolution: &Resolution, current: Option<&str>, store: &Store) -> Pinned {
+    let pinned = |digest: &str, warning| Pinned {
+        image: normalize(&format!("{reference}@{digest}")).ok(),
+        registry_digest: None,
+        warning,
+    };
+    let reason = match &resolution.found.source {
+        Source::Disputed { copy, rival: Some(rival) } => format!(
+            "{}; the workers have different images under this name (IDs {} and {rival}): specify {reference}@ID, or \
+             load the image on a manager",
+            resolution.found.reason(),
+            copy.id
+        ),
+        _ => resolution.found.reason().to_owned(),
+    };
+    let from_node = |id: &str, node, why: &str| {
+        let name = store.hostname(node);
+        pinned(id, Some(format!("using image {reference} from node {name} ({id}): {why} ({reason})")))
+    };
+    let from_worker = |copy: &StoredCopy| {
+        from_node(&copy.id, copy.node, "no manager has the image, and the registry lookup failed")
+    };
+    match (&resolution.found.source, current) {
+        (Source::Local(copies), _) => pinned(&copies.id, None),
+        (Source::Registry(digest), _) => {
+            // Another digest for the same image would replace the tasks for nothing.
+            let is_same = |image: &FoundImage| {
+                Some(&*image.copy.id) == current && image.registry_digests.contains(digest)
+            };
+            let kept = current.filter(|_| resolution.on_managers.iter().any(is_same));
+            Pinned { registry_digest: Some(digest.clone()), ..pinned(kept.unwrap_or(digest), None) }
         }
-        Resolution::Unknown(reason)
-            if let Some(pinned) = current_image.filter(|it| is_pin_of(it, &reference)) =>
-        {
-            let warning = format!("cannot resolve image {reference}: {reason}. The service keeps {pinned}");
-            return Pinned { image: Some(pinned.to_owned()), warning: Some(warning) };
+        (Source::Worker(copy), _) if copy.origin != Origin::Pulled => from_worker(copy),
+        // An image that was pulled at some time may be older than the service's.
+        (_, Some(digest)) => pinned(
+            digest,
+            Some(format!(
+                "cannot resolve image {reference}: {reason}. The service keeps {reference}@{digest}"
+            )),
+        ),
+        (Source::Worker(copy), None) => from_worker(copy),
+        (Source::Fallback(Copies { id, nodes, .. }), None) if let Some(node) = nodes.first() => {
+            from_node(id, *node, "the registry lookup failed")
         }
         // The warning starts with the text that Docker prints when it cannot resolve an image to a digest.
-        Resolution::Unknown(reason) => {
-            let warning = Some(format!(
-                "image {reference} could not be accessed on a registry to record its digest: {reason}. \
-                 Each node will fetch it independently, from a manager that has it or else from the \
-                 registry, so nodes may run different versions"
-            ));
-            return Pinned { image: None, warning };
-        }
-    };
-    Pinned { image: normalize(&format!("{reference}@{digest}")).ok(), warning }
-}
-
-/// Returns whether `image` consists of `reference` followed by `@` and a digest.
-fn is_pin_of(image: &str, reference: &str) -> bool {
-    image.split_once('@').is_some_and(|(name, _)| name == reference)
-}
-
-/// Resolves the image name `reference` to a digest.
-///
-/// Uses the newest image in `managers`, which lists the matching images on manager nodes. If that list is empty,
-/// queries the registry. If the registry's error suggests that the image exists only inside the cluster, queries the
-/// workers.
-async fn resolve(
-    reference: &str,
-    managers: Vec<FoundImage>,
-    query_registry: impl AsyncFnOnce() -> Result<String, RuntimeError>,
-    query_workers: impl AsyncFnOnce() -> Vec<FoundImage>,
-) -> Resolution {
-    if let Some(newest) = managers.into_iter().max() {
-        return Resolution::Known(newest.id);
-    }
-    let error = match query_registry().await {
-        Ok(digest) => return Resolution::Known(digest),
-        Err(error) => error,
-    };
-    let reason = error.to_string();
-    if !matches!(&error, RuntimeError::Registry(error) if may_be_local(reference, error)) {
-        return Resolution::Unknown(reason);
-    }
-    let mut workers = query_workers().await.into_iter();
-    let Some(FoundImage { id, node, .. }) = workers.next() else { return Resolution::Unknown(reason) };
-    match workers.find(|other| other.id != id) {
-        None => Resolution::WorkerOnly { id, node, reason },
-        Some(other) => Resolution::Unknown(format!(
-            "{reason}; the workers have different images under this name (IDs {id} and {}): specify \
-             {reference}@ID, or load the image on a manager",
-            other.id
-        )),
+        (_, None) => Pinned {
+            warning: Some(format!(
+                "image {reference} could not be accessed on a registry to record its digest: {reason}. Each node will \
+                 fetch it independently, from a manager that has it or else from the registry, so nodes may run \
+                 different versions"
+            )),
+            ..Pinned::default()
+        },
     }
 }
 
@@ -187,124 +230,85 @@ pub async fn check_replacement(
     let replaces_task = store
         .service_tasks(new.id)
         .any(|task| task.accepts_connections() && task.spec.container.image != *image);
-    let Some(clients) = api.cluster.node_clients().filter(|_| replaces_task && !is_built_in(image)) else {
+    if !replaces_task || is_built_in(image) {
         return Ok(());
-    };
+    }
+    let Some(clients) = api.cluster.node_clients() else { return Ok(()) };
     let Ok(reference) = normalize(image) else { return Ok(()) };
     if inventory.get_or_init(|| Inventory::read(&clients, store)).await.has(&reference) {
         return Ok(());
     }
     let login = Login::from_stored(new.spec.registry_login.expose());
-    query_registry(image, login).await.map(drop).map_err(|error| {
-        conflict(format!(
-            "service {}: its tasks would be replaced by image {image}, which no node has and no registry supplies \
-             ({error}); nothing was changed. Correct the image's name, or load or build the image. If only the \
-             workers can pull it, use `{bypass}`",
-            new.spec.name
-        ))
-    })
-}
-
-/// Returns the newest image named `reference` that is stored on any manager.
-pub async fn find(api: &ClusterApi, reference: &str) -> Option<FoundImage> {
-    let (clients, store) = nodes(api)?;
-    let managers = image_finder::nodes(&store, Role::Manager);
-    image_finder::query_nodes(&clients, managers, reference).await.found.into_iter().max()
-}
-
-/// Returns the gRPC clients for calling other nodes, and a snapshot of the cluster state. Returns `None` if this node
-/// is not a manager.
-fn nodes(api: &ClusterApi) -> Option<(NodeClients, Store)> {
-    Some((api.cluster.node_clients()?, api.cluster.manager().ok()?.store()))
+    let found = Search::new(&reference, login).run(Facts::default()).await;
+    if found.source != Source::Nowhere {
+        return Ok(());
+    }
+    Err(conflict(format!(
+        "service {}: its tasks would be replaced by image {image}, which no node has and no registry supplies ({}); \
+         nothing was changed. Correct the image's name, or load or build the image. If only the workers can pull it, \
+         use `{bypass}`",
+        new.spec.name,
+        found.reason()
+    )))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-
-    use mesh_runtime::images::registries::RegistryError;
+    use mesh_core::id::NodeId;
+    use mesh_runtime::images::Digest;
 
     use super::*;
 
-    fn image(node: u128, id: &str) -> FoundImage {
-        let (node, layers) = (NodeId::from_bits(node), Vec::new());
-        FoundImage {
-            created: format!("20{node}"),
-            id: id.to_owned(),
-            node,
-            layers,
-            size: 0,
+    fn digest(name: &str) -> String {
+        Digest::of(name.as_bytes()).to_string()
+    }
+
+    fn copy(origin: Origin) -> StoredCopy {
+        let node = NodeId::from_bits(1);
+        StoredCopy { created: String::new(), id: digest("copy"), node, size: 0, origin, is_provable: true }
+    }
+
+    /// Pins `app:1` while a manager has the image `copy`, which it has pulled under the digest `index`.
+    fn choose(source: Source, current: Option<&str>) -> Pinned {
+        let pulled = FoundImage {
+            copy: copy(Origin::Pulled),
+            layers: Vec::new(),
+            registry_digests: vec![digest("index")],
             collectable: false,
-        }
-    }
-
-    fn missing() -> RuntimeError {
-        RegistryError::NotFound { image: "app:1".into(), reason: "manifest unknown".into() }.into()
-    }
-
-    fn unreachable_registry() -> RuntimeError {
-        RegistryError::Unreachable { registry: "reg.example".into(), reason: "no route".into() }.into()
-    }
-
-    async fn resolve(
-        reference: &str,
-        managers: Vec<FoundImage>,
-        registry: Result<&str, RuntimeError>,
-        workers: Vec<FoundImage>,
-    ) -> Resolution {
-        let registry = registry.map(str::to_owned);
-        super::resolve(reference, managers, async || registry, async || workers).await
-    }
-
-    #[tokio::test]
-    async fn image_is_looked_up_on_manager_and_in_registry_before_workers() {
-        let known = |id: &str| Resolution::Known(id.to_owned());
-        let forged = || vec![image(9, "forged")];
-        assert_eq!(
-            resolve("app:1", vec![image(1, "old"), image(2, "new")], Ok("r"), forged()).await,
-            known("new")
-        );
-        assert_eq!(resolve("app:1", Vec::new(), Ok("r"), forged()).await, known("r"));
-        // Resolve the image `reg.example/app:1` while its registry is unreachable or denies access. The lookup must
-        // fail, even though a worker has an image with that name.
-        let denied = || RegistryError::Denied {
-            image: String::new(),
-            registry: "reg.example".into(),
-            reason: "who is it".into(),
         };
-        for error in [unreachable_registry(), denied().into()] {
-            let (reference, reason) = ("reg.example/app:1", error.to_string());
-            assert_eq!(
-                resolve(reference, Vec::new(), Err(error), forged()).await,
-                Resolution::Unknown(reason)
-            );
-        }
+        let resolution = Resolution { found: Found { source, refusal: None }, on_managers: vec![pulled] };
+        choose_digest("app:1", &resolution, current.map(digest).as_deref(), &Store::default())
     }
 
-    #[tokio::test]
-    async fn worker_only_image_resolves_only_if_workers_agree() {
-        for error in [missing, unreachable_registry] {
-            let workers = vec![image(3, "same"), image(4, "same")];
-            let (id, node, reason) = ("same".to_owned(), NodeId::from_bits(3), error().to_string());
-            let taken = resolve("me/app:1", Vec::new(), Err(error()), workers).await;
-            assert_eq!(taken, Resolution::WorkerOnly { id, node, reason });
-        }
-        let workers = vec![image(3, "mine"), image(9, "forged")];
-        let Resolution::Unknown(reason) = resolve("me/app:1", Vec::new(), Err(missing()), workers).await
-        else {
-            panic!("conflicting worker images must not resolve");
-        };
-        assert!(reason.contains("(IDs mine and forged): specify me/app:1@ID"), "{reason}");
+    #[track_caller]
+    fn assert_pinned(pinned: &Pinned, expected: &str, warning: &str) {
+        assert_eq!(pinned.image, Some(format!("app:1@{}", digest(expected))));
+        assert_eq!(pinned.warning.as_deref().map_or("", |it| &it[..warning.len().max(1)]), warning);
     }
 
-    #[tokio::test]
-    async fn workers_are_not_queried_if_registry_has_the_image() {
-        let queried = Cell::new(false);
-        let workers = async || {
-            queried.set(true);
-            Vec::new()
-        };
-        super::resolve("app:1", Vec::new(), async || Ok("r".to_owned()), workers).await;
-        assert!(!queried.get());
+    #[test]
+    fn service_keeps_its_id_while_registry_serves_that_image() {
+        assert_pinned(&choose(Source::Registry(digest("index")), Some("copy")), "copy", "");
+        assert_pinned(&choose(Source::Registry(digest("index")), None), "index", "");
+        assert_pinned(&choose(Source::Registry(digest("newer")), Some("copy")), "newer", "");
+    }
+
+    #[test]
+    fn registry_outage_does_not_revert_service_to_a_pulled_copy() {
+        let fallback =
+            Source::Fallback(Copies { id: digest("copy"), size: 0, nodes: vec![NodeId::from_bits(1)] });
+        for source in [fallback, Source::Worker(copy(Origin::Pulled))] {
+            assert_pinned(&choose(source.clone(), Some("newer")), "newer", "cannot resolve image app:1");
+            assert_pinned(&choose(source, None), "copy", "using image app:1 from node");
+        }
+        assert_pinned(&choose(Source::Worker(copy(Origin::Local)), Some("older")), "copy", "using image");
+    }
+
+    #[test]
+    fn disputed_tag_is_not_pinned() {
+        let pinned =
+            choose(Source::Disputed { copy: copy(Origin::Local), rival: Some("forged".to_owned()) }, None);
+        assert_eq!(pinned.image, None);
+        assert!(pinned.warning.unwrap().contains("and forged): specify app:1@ID"));
     }
 }

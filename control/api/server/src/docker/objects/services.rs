@@ -27,7 +27,8 @@ use mesh_rpc::clock::now;
 use mesh_runtime::images::registries::Login;
 use tokio::sync::OnceCell;
 
-use super::{image_pin, names};
+use super::image_pin::{self, Resolutions};
+use super::names;
 use crate::cluster::ClusterApi;
 use crate::cluster::change::commit;
 use crate::docker::registries::login;
@@ -47,7 +48,8 @@ pub async fn create(
     let replicated = api.cluster.manager()?;
     let login = login_of(&headers, &wanted)?;
     let registry_login = login.as_ref().map_or_else(SecretString::default, stored_login);
-    let pinned = image_pin::pin(&api, &image_lookup(&params), &mut wanted, None, login).await;
+    let pinned =
+        image_pin::pin(&api, &Resolutions::default(), &image_lookup(&params), &mut wanted, None, login).await;
     let before = replicated.store();
     let id = commit(replicated.as_ref(), |store, entropy| {
         let wanted = with_name(&wanted, store, entropy);
@@ -218,7 +220,15 @@ pub async fn update(
     let mut pinned = image_pin::Pinned::default();
     if !is_rollback {
         let login = found.and_then(|found| Login::from_stored(registry_login(found).expose()));
-        pinned = image_pin::pin(&api, &lookup, &mut wanted, found.map(|it| &it.spec), login).await;
+        pinned = image_pin::pin(
+            &api,
+            &Resolutions::default(),
+            &lookup,
+            &mut wanted,
+            found.map(|it| &it.spec),
+            login,
+        )
+        .await;
     }
     let build = |store: &Store| -> Result<_, ApiError> {
         let found = store.find_service(&id).map_err(Refusal::from)?;
@@ -235,6 +245,7 @@ pub async fn update(
     // The commit reports a refusal, which this store may be too old to decide.
     if lookup.resolve
         && !keeps_image
+        && pinned.registry_digest.is_none()
         && let Ok(transaction) = build(&store)
     {
         let rollback = if is_rollback { " --rollback" } else { "" };

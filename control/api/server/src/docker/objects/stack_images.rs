@@ -13,8 +13,9 @@ use mesh_core::command::Refusal;
 use mesh_core::label::STACK;
 use mesh_core::spec::Role;
 use mesh_core::store::Store;
-use mesh_manager::image_finder;
-use mesh_runtime::images::registries::Login;
+use mesh_manager::image_finder::{self, Inventory};
+use mesh_runtime::images::registries::{Login, look_up};
+use mesh_runtime::images::source::LOOKUP_TIMEOUT;
 use mesh_runtime::images::{Digest, Summary, normalize};
 use mesh_runtime::native::is_built_in;
 
@@ -22,7 +23,6 @@ use crate::cluster::ClusterApi;
 use crate::docker::DockerApi;
 use crate::docker::images::describe;
 use crate::docker::prune::ServiceNeeds;
-use crate::docker::registries::query_registry;
 use crate::error::ApiError;
 use crate::http::extract::{Params, Path};
 
@@ -30,7 +30,7 @@ use crate::http::extract::{Params, Path};
 const UPLOAD_MAX: usize = 4 << 30;
 
 /// The repository under which the node lists the digests of uploads.
-const REPOSITORY: &str = "mesh/upload";
+pub const REPOSITORY: &str = "mesh/upload";
 
 async fn of_stack(api: &DockerApi, stack: &str) -> Result<Vec<Summary>, ApiError> {
     let mut images = api.backend.images().list().await?;
@@ -111,12 +111,11 @@ pub async fn sole_copies(
     let Some(clients) = api.cluster.node_clients().filter(|_| !references.is_empty()) else {
         return Ok(JsonResponse(BTreeMap::new()));
     };
-    let located = image_finder::locate(&clients, &store, references.into_iter().collect()).await;
-    let sole = located.images.into_iter().filter(|it| !it.is_from_registry).filter_map(|image| {
-        let [holder] = &image.node_ids[..] else { return None };
-        let holder = holder.parse().ok()?;
+    let inventory = Inventory::read(&clients, &store).await;
+    let sole = references.into_iter().filter_map(|reference| {
+        let [holder] = inventory.local_copies(&reference)?.nodes[..] else { return None };
         let has_keeper = image_finder::nodes(&store, Role::Manager).any(|node| node != holder);
-        has_keeper.then(|| (image.reference, store.hostname(holder)))
+        has_keeper.then(|| (reference, store.hostname(holder)))
     });
     Ok(JsonResponse(sole.collect()))
 }
@@ -150,7 +149,7 @@ pub async fn check_origin(
             .any(|it| it.members.iter().any(|it| has_digest(&it.spec.task.container.image)));
     if is_used
         || of_stack(api, stack).await?.iter().any(|it| it.id.to_string() == digest)
-        || query_registry(image, login).await.is_ok()
+        || look_up(image, login, LOOKUP_TIMEOUT).await.is_ok()
     {
         return Ok(());
     }

@@ -1,5 +1,7 @@
 //! Handlers that plan, deploy and roll back a stack. [`mesh_core::command::stack`] builds the transaction.
 
+use std::collections::BTreeMap;
+
 use axum::Json as JsonResponse;
 use axum::extract::State;
 use futures_util::{StreamExt, stream};
@@ -19,10 +21,11 @@ use mesh_core::store::{ContentKind, Store, Transaction};
 use mesh_core::version::NeedsUpgrade;
 use mesh_rpc::clock::now;
 use mesh_rpc::entropy::SystemEntropy;
+use mesh_runtime::images::Digest;
 use mesh_runtime::images::registries::Login;
 use tokio::sync::OnceCell;
 
-use super::image_pin::{self, Pinned};
+use super::image_pin::{self, Pinned, Resolutions};
 use super::services::{change_warnings, stored_login};
 use super::stack_images;
 use crate::cluster::change::{check_own_certificates, commit};
@@ -73,14 +76,9 @@ pub async fn deploy(
     let Options { stack, is_deployer, .. } = &resolved.options;
     if *is_deployer {
         for (wanted, image) in resolved.request.services.iter().zip(&resolved.images) {
-            stack_images::check_origin(
-                &node,
-                &store,
-                stack,
-                wanted.image(),
-                Login::from_stored(image.login.expose()),
-            )
-            .await?;
+            let named = image.pinned.image.as_deref().filter(|_| image.is_planned).unwrap_or(wanted.image());
+            let login = Login::from_stored(image.login.expose());
+            stack_images::check_origin(&node, &store, stack, named, login).await?;
         }
     }
     let build = |store: &Store| resolved.build(store).map_err(|it| it.error);
@@ -208,7 +206,7 @@ struct Resolved {
     options: Options,
     /// One entry for each service.
     images: Vec<ResolvedImage>,
-    /// The services whose images the client has declared to be available.
+    /// The services whose images a registry has confirmed, or the client has declared to be available.
     unchecked_images: Vec<String>,
 }
 
@@ -216,6 +214,8 @@ struct ResolvedImage {
     pinned: Pinned,
     /// The registry credentials that the service has after the deployment.
     login: SecretString,
+    /// Whether the client has supplied the digest from its plan.
+    is_planned: bool,
 }
 
 impl Resolved {
@@ -240,6 +240,7 @@ impl Resolved {
                 format!("it has more than {OBJECTS_MAX} objects; split it"),
             ));
         }
+        let resolutions = &Resolutions::default();
         let mut lookups = Vec::new();
         let mut unchecked_images = Vec::new();
         for wanted in &mut request.services {
@@ -256,20 +257,22 @@ impl Resolved {
                 }
             }
             let lookup = request.images.remove(&wanted.name).unwrap_or_default();
+            if lookup.planned_digest.as_ref().is_some_and(|digest| digest.parse::<Digest>().is_err()) {
+                return Err(ApiError::field("PlannedDigest", "expected sha256:DIGEST"));
+            }
             unchecked_images.extend(lookup.assume_available.then(|| wanted.name.clone()));
             let current = store.service_by_name(&wanted.name).map(|it| &it.spec);
             let given = lookup.registry_auth.as_ref().map(|text| parse_login(&text.0)).transpose()?.flatten();
             let given = given.map(|login| stored_login(&login.for_image(wanted.image())));
             let login = given.or_else(|| current.map(|spec| spec.registry_login.clone())).unwrap_or_default();
             lookups.push(async move {
-                ResolvedImage {
-                    pinned: image_pin::pin(api, &lookup, wanted, current, Login::from_stored(login.expose()))
-                        .await,
-                    login,
-                }
+                let stored = Login::from_stored(login.expose());
+                let pinned = image_pin::pin(api, resolutions, &lookup, wanted, current, stored).await;
+                ResolvedImage { pinned, login, is_planned: lookup.planned_digest.is_some() }
             });
         }
-        let images = stream::iter(lookups).buffered(LOOKUPS_MAX).collect().await;
+        let images: Vec<_> = stream::iter(lookups).buffered(LOOKUPS_MAX).collect().await;
+        unchecked_images.extend(registry_digests(&request, &images).into_keys());
         Ok(Self { request, options, images, unchecked_images })
     }
 
@@ -309,10 +312,23 @@ impl Resolved {
             .map_err(|refusal| ApiError::field("spec", refusal.to_string()))
             .and_then(|()| check_own_certificates(store, &plan.store, &plan.transaction))
             .map_err(|error| Rejection::new("stack", "", error))?;
-        let mut shown = StackPlan { secrets, configs, ..show_plan(store, &plan) };
+        let mut shown = StackPlan {
+            secrets,
+            configs,
+            registry_digests: registry_digests(request, images),
+            ..show_plan(store, &plan)
+        };
         shown.warnings.extend(images.iter().filter_map(|it| it.pinned.warning.clone()));
         Ok((shown, plan))
     }
+}
+
+/// Returns the digests that registries have reported for the `images` of `request`, by service name.
+fn registry_digests(request: &StackRequest, images: &[ResolvedImage]) -> BTreeMap<String, String> {
+    let services = request.services.iter().zip(images);
+    services
+        .filter_map(|(spec, image)| Some((spec.name.clone(), image.pinned.registry_digest.clone()?)))
+        .collect()
 }
 
 fn put_contents<K: ContentKind>(

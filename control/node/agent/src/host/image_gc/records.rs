@@ -106,7 +106,16 @@ mod tests {
     fn image(tags: &[&str]) -> Summary {
         let references = tags.iter().map(|tag| (*tag).to_owned()).collect();
         let (digests, created, size, layers, labels) = Default::default();
-        Summary { id: Digest::of(b""), references, digests, created, size, layers, labels }
+        Summary {
+            id: Digest::of(b""),
+            references,
+            digests,
+            unproven: Vec::new(),
+            created,
+            size,
+            layers,
+            labels,
+        }
     }
 
     #[tokio::test]
