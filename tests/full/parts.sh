@@ -55,6 +55,15 @@ docker_runtime() {
     run_tests clients "$(lab_filter $features $others)" --run-ignored all
 }
 
+# Usage: current_docker classic|containerd
+# Runs the tests of the Docker runtime, and the lab tests of images, on a current engine with this image store.
+current_docker() {
+    .ci/setup docker
+    local engine=${XDG_CACHE_HOME:-$HOME/.cache}/mesh/tools/current-docker
+    export PATH=$engine/$1:$engine/bin:$PATH MESH_RUNTIME=docker
+    run_tests '' "binary(docker) | ($(lab_filter docker:: images:: registry:: stack_build::))" --run-ignored all
+}
+
 # Usage: upgrade TEST_PREFIX BUILD_ARGUMENT...
 upgrade() {
     .ci/setup tests
@@ -150,6 +159,8 @@ tmpfs=false lab_part other-labs '' .
 # These parts repeat lab tests in another configuration, each test once.
 network=$(lab_filter {doctor,egress,encryption,ingress,interfaces,isolation,kept_addresses,node_dns,ports,vip,weights}::)
 part on-docker docker_runtime
+part docker-classic-store current_docker classic
+part docker-containerd-store current_docker containerd
 part with-xdp with MESH_LAB_XDP=generic run_tests '' "$network" --run-ignored all
 part with-direct-replies with MESH_INGRESS_REPLY=direct run_tests '' "$network" --run-ignored all
 part with-encryption with MESH_LAB_ENCRYPTION=on run_tests '' \
