@@ -15,8 +15,8 @@ use std::{env, fs};
 use tempfile::TempDir;
 
 const REAL_COMMANDS: [&str; 9] = ["bash", "cp", "ln", "mkdir", "mktemp", "mv", "rm", "sed", "touch"];
-const TEST_TOOLS: &str = "ip curl runc ethtool dig kdig busybox umoci musl-gcc python3 sqlite3 htpasswd pebble restic \
-     iptables mmdebstrap debian-archive-keyring docker cargo-nextest";
+const TEST_TOOLS: &str = "ip curl runc ethtool dig kdig busybox umoci musl-gcc python3 sqlite3 htpasswd openssl pebble \
+     restic iptables mmdebstrap debian-archive-keyring docker cargo-nextest";
 /// The programs of the tests whose packages contain or depend on a service.
 const SERVERS: &str = "nft buildah docker-registry dockerd nginx ps ssh sshd";
 const BPF_CORE: &str = "libstd-rust-web-dev-bpf";
@@ -173,7 +173,7 @@ fn demo_and_test_stop_early_on_unsuitable_machine() {
 #[test]
 fn grpc_libraries_are_installed_for_request_tests() {
     let machine = Machine::with_apt(&[]).with_nightly_and_linker().with_commands(TEST_TOOLS);
-    let run = machine.with_commands(SERVERS).with_commands("npm openssl").setup("requests");
+    let run = machine.with_commands(SERVERS).with_commands("npm").setup("requests");
     assert_eq!(run.installed(), ["nodejs", "python3-grpcio", "bpftool"]);
     assert!(run.calls.contains("@grpc/grpc-js@1."), "{run:#?}");
 }
