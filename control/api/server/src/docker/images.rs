@@ -1,7 +1,6 @@
 //! Handlers for this node's images. They work whether or not the node is in a cluster. Other nodes fetch images through
 //! the `Node` service (`node_service.rs`).
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -10,7 +9,6 @@ use axum::body::Body;
 use axum::extract::{Query, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use mesh_api::engine::filter::Filters;
 use mesh_api::engine::image::{
     HistoryStep, ImageInspect, ImageRemoval, ImageSummary, ImagesPruned, Progress, RootFs,
 };
@@ -28,22 +26,8 @@ use crate::http::body::discard_body;
 use crate::http::extract::{Params, Path};
 use crate::http::transfer::chunks;
 
-const FILTERS: [&str; 3] = ["reference", "dangling", "label"];
-
-/// Handles `GET /images/json`.
-pub async fn list(
-    State(api): State<DockerApi>,
-    params: Params,
-) -> Result<JsonResponse<Vec<ImageSummary>>, ApiError> {
-    let filters = params.filters(&FILTERS)?;
-    let mut images = all(&api).await?;
-    images.retain(|image| matches(image, &filters));
-    images.sort_by_key(|image| Reverse(image.created));
-    Ok(JsonResponse(images))
-}
-
 /// Returns all images of this node.
-async fn all(api: &DockerApi) -> Result<Vec<ImageSummary>, ApiError> {
+pub async fn all(api: &DockerApi) -> Result<Vec<ImageSummary>, ApiError> {
     Ok(api.backend.images().list().await?.into_iter().map(show).collect())
 }
 
@@ -61,40 +45,6 @@ pub async fn list_with_sizes(api: &DockerApi) -> Result<(Vec<ImageSummary>, u64)
         ImageSummary { shared_size: i64::try_from(shared).unwrap_or(i64::MAX), ..show(image) }
     });
     Ok((shown.collect(), layers.values().map(|(size, _)| size).sum()))
-}
-
-fn matches(image: &ImageSummary, filters: &Filters) -> bool {
-    let named = |pattern: &String| {
-        image.repo_tags.iter().any(|tag| {
-            let name = tag.rsplit_once(':').map_or(tag.as_str(), |(name, _)| name);
-            glob(pattern.as_bytes(), tag.as_bytes()) || glob(pattern.as_bytes(), name.as_bytes())
-        })
-    };
-    filters.any("reference", named)
-        && filters.allows("dangling", image.repo_tags.is_empty())
-        && filters.labels("label", &image.labels)
-}
-
-/// Returns whether `text` matches a glob pattern. `*` matches any run of bytes and `?` matches one byte. Neither
-/// matches a slash.
-fn glob(pattern: &[u8], text: &[u8]) -> bool {
-    // `matched[n]` is true if the part of the pattern read so far matches the first `n` bytes of `text`. Backtracking
-    // instead would let a client choose a pattern that takes exponential time.
-    let mut matched = vec![false; text.len() + 1];
-    matched[0] = true;
-    for &wanted in pattern {
-        if wanted == b'*' {
-            for (at, &found) in text.iter().enumerate() {
-                matched[at + 1] |= matched[at] && found != b'/';
-            }
-        } else {
-            for (at, &found) in text.iter().enumerate().rev() {
-                matched[at + 1] = matched[at] && (wanted == found || (wanted == b'?' && found != b'/'));
-            }
-            matched[0] = false;
-        }
-    }
-    matched[text.len()]
 }
 
 /// Returns an image's creation time since the Unix epoch, or zero if it is unknown.
@@ -311,26 +261,4 @@ fn removals(removed: Removed) -> Vec<ImageRemoval> {
         Removal::Deleted(id) => ImageRemoval { deleted: id.to_string(), ..ImageRemoval::default() },
     };
     removed.removals.into_iter().map(show).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn glob_wildcards_have_same_meaning_as_in_docker() {
-        for (pattern, text) in
-            [("app", "app"), ("a*", "app"), ("*/app", "me/app"), ("a?p:*", "app:1.0"), ("*", "")]
-        {
-            assert!(glob(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
-        }
-        for (pattern, text) in [("app", "apps"), ("*", "me/app"), ("a?p", "a/p"), ("app", ""), ("", "a")] {
-            assert!(!glob(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
-        }
-    }
-
-    #[test]
-    fn glob_with_many_wildcards_does_not_backtrack() {
-        assert!(!glob(format!("{}!", "*".repeat(100_000)).as_bytes(), &[b'a'; 40]));
-    }
 }

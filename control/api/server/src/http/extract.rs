@@ -98,11 +98,6 @@ impl Params {
         Self(Query::try_from_uri(uri).map(|Query(params)| params).unwrap_or_default())
     }
 
-    /// Returns parameters that consist only of `filters`.
-    pub fn with_filters(filters: &Filters) -> Self {
-        Self(HashMap::from([("filters".to_owned(), filters.to_json())]))
-    }
-
     /// Returns a parameter, or an empty string if it is absent.
     pub fn text(&self, name: &str) -> &str {
         self.0.get(name).map_or("", String::as_str)
