@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::Json as JsonResponse;
 use axum::body::Body;
-use axum::extract::{Query, State};
+use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use mesh_api::engine::image::{
@@ -23,7 +23,7 @@ use super::prune::{PruneFilter, ServiceNeeds};
 use super::{DockerApi, registries};
 use crate::error::ApiError;
 use crate::http::body::discard_body;
-use crate::http::extract::{Params, Path};
+use crate::http::extract::{Params, Path, repeated};
 use crate::http::transfer::chunks;
 
 /// Returns all images of this node.
@@ -152,7 +152,7 @@ pub fn describe(Details { summary, mut document }: Details) -> ImageInspect {
 
 /// Handles `GET /images/get?names=`. Returns a tar archive of one or more images.
 pub async fn save(State(api): State<DockerApi>, uri: Uri) -> Result<Response, ApiError> {
-    archive(&api, parameters(&uri, "names")).await
+    archive(&api, repeated(&uri, "names")).await
 }
 
 async fn archive(api: &DockerApi, names: Vec<String>) -> Result<Response, ApiError> {
@@ -161,12 +161,6 @@ async fn archive(api: &DockerApi, names: Vec<String>) -> Result<Response, ApiErr
     }
     let body = Body::from_stream(chunks(api.backend.images().save(names).await?));
     Ok(([(header::CONTENT_TYPE, HeaderValue::from_static("application/x-tar"))], body).into_response())
-}
-
-/// Returns all values of a repeated query parameter.
-fn parameters(uri: &Uri, name: &str) -> Vec<String> {
-    let all: Vec<(String, String)> = Query::try_from_uri(uri).map(|Query(all)| all).unwrap_or_default();
-    all.into_iter().filter(|(key, _)| key == name).map(|(_, value)| value).collect()
 }
 
 /// Handles `POST /images/load`.
@@ -206,7 +200,7 @@ pub async fn create(
         "" => "Imported from -".to_owned(),
         message => message.to_owned(),
     };
-    let import = Import { reference, changes: parameters(&uri, "changes"), message };
+    let import = Import { reference, changes: repeated(&uri, "changes"), message };
     let images = api.backend.images();
     let image =
         api.image_uploads.stream_to(body, |root| async move { images.import(root, import).await }).await?;

@@ -18,7 +18,6 @@ use super::DockerApi;
 use super::prune::{PruneFilter, ServiceNeeds};
 use crate::error::ApiError;
 use crate::http::extract::{Json, Params, Path};
-use crate::http::version::ClientVersion;
 
 const FILTERS: [&str; 4] = ["dangling", "driver", "label", "name"];
 
@@ -111,17 +110,14 @@ pub async fn remove(
 }
 
 /// Handles `POST /volumes/prune`. Removes the volumes that no container or service uses. Named volumes are removed only
-/// with the filter `all`, or for a client older than API 1.42, which introduced that filter.
+/// with the filter `all`. Unlike Docker, meshd requires the filter before API 1.42 too, so that no default deletes data.
 pub async fn prune(
     State(api): State<DockerApi>,
-    version: ClientVersion,
     params: Params,
 ) -> Result<JsonResponse<VolumesPruned>, ApiError> {
     let wanted = PruneFilter::read(&params, &["all"])?;
-    let all = match wanted.filters.get("all") {
-        Some(_) => wanted.filters.allows("all", true),
-        None => version.is_before(42),
-    };
+    // Check that the `all` filter is present, because `allows` returns true for an absent filter.
+    let all = wanted.filters.get("all").is_some() && wanted.filters.allows("all", true);
     let needs = ServiceNeeds::read(&api).await?;
     let volumes = api.backend.volumes();
     let mut pruned = VolumesPruned::default();

@@ -40,11 +40,11 @@ async fn disk_usage_has_fields_of_requested_version() {
 }
 
 #[tokio::test]
-async fn named_volumes_are_pruned_before_api_1_42() {
+async fn named_volumes_are_kept_by_default_in_every_version() {
     let client = Client::new(Membership::Outside);
     client.post("/volumes/create", r#"{"Name": "data"}"#).await;
     assert_eq!(client.post("/v1.42/volumes/prune", "").await["VolumesDeleted"], json!([]));
-    assert_eq!(client.post("/v1.41/volumes/prune", "").await["VolumesDeleted"], json!(["data"]));
+    assert_eq!(client.post("/v1.41/volumes/prune", "").await["VolumesDeleted"], json!([]));
 }
 
 #[tokio::test]
