@@ -274,7 +274,7 @@ fn json_type(rust: &str) -> String {
         Some(("Vec", inner)) => format!("array of {}", plural(inner)),
         Some(("BTreeMap", inner)) => format!("map of {}", plural(inner.trim_start_matches("String, "))),
         _ => match rust {
-            "String" => "string".to_owned(),
+            "String" | "IpAddr" | "SocketAddr" => "string".to_owned(),
             "bool" => "boolean".to_owned(),
             "u8" | "u16" | "u32" | "u64" => "integer".to_owned(),
             name => format!("`{name}`"),
