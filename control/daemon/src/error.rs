@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use axum::http::StatusCode;
 use mesh_api::engine::ErrorCode;
+use mesh_api::preflight::PreflightFinding;
 use mesh_api_server::error::{ApiError, refusal_code};
 use mesh_core::command::Refusal;
 use mesh_dataplane::DataplaneError;
@@ -17,8 +18,6 @@ use mesh_rpc::error::chain;
 use mesh_runtime::error::RuntimeError;
 use mesh_runtime::sockets::PortHolder;
 use nix::libc::{EAGAIN, EMFILE, ENFILE, ENOMEM};
-
-use crate::preflight::Finding;
 
 /// An error from init, join, leave or another operation on the local node.
 #[derive(Debug, thiserror::Error)]
@@ -175,9 +174,9 @@ pub enum DaemonError {
     /// The machine does not meet the requirements of a node. Nothing has been changed.
     #[error(
         "this machine cannot be a node: {}",
-        failures.iter().map(Finding::to_string).collect::<Vec<_>>().join(". Also, ")
+        failures.iter().map(|it| format!("{}: {}", it.problem, it.remedy)).collect::<Vec<_>>().join(". Also, ")
     )]
-    Preflight { failures: Vec<Finding> },
+    Preflight { failures: Vec<PreflightFinding> },
     /// The host lacks something that only the operator can provide, such as a kernel feature or an OCI runtime.
     #[error("{part}: {message}")]
     UnsupportedHost {

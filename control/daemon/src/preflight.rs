@@ -256,7 +256,7 @@ pub async fn check(config: &Config, needs: Needs) -> Result<Passed, DaemonError>
     let (failures, warnings): (Vec<_>, Vec<_>) =
         findings(facts, &needs).into_iter().partition(|finding| finding.is_failure);
     if !failures.is_empty() {
-        return Err(DaemonError::Preflight { failures });
+        return Err(DaemonError::Preflight { failures: failures.iter().map(Into::into).collect() });
     }
     for warning in &warnings {
         tracing::warn!("preflight: {warning}");
