@@ -43,7 +43,8 @@ run() {
 # Creates the SSH key, and a CA with a certificate for the servers.
 create_keys() {
     ssh-keygen -q -t ed25519 -N '' -f key
-    printf '#!/bin/sh\nexec %s -F %s/ssh_config "$@"\n' "$(command -v ssh)" "$laptop" >bin/ssh
+    # The first timeout wins. An emulated machine on a busy host can take longer than meshctl's 30 seconds.
+    printf '#!/bin/sh\nexec %s -oConnectTimeout=600 -F %s/ssh_config "$@"\n' "$(command -v ssh)" "$laptop" >bin/ssh
     chmod +x bin/ssh
     hash -r
     printf '%s\n' "IdentityFile $laptop/key" "UserKnownHostsFile $laptop/known_hosts" 'StrictHostKeyChecking no' \
