@@ -31,8 +31,9 @@ fn main() -> ExitCode {
         println!("cargo::error={reason}");
         return ExitCode::FAILURE;
     }
-    // `src/glibc.rs` defines the wrapper.
-    println!("cargo::rustc-link-arg=-Wl,--wrap=getaddrinfo");
+    // `src/glibc.rs` defines the wrapper, and the tests of the other packages do not link that file.
+    let targets = if variable("CARGO_PKG_NAME") == "mesh-libc" { "" } else { "-bins" };
+    println!("cargo::rustc-link-arg{targets}=-Wl,--wrap=getaddrinfo");
     ExitCode::SUCCESS
 }
 
