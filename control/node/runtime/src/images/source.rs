@@ -91,6 +91,10 @@ impl<'a> Search<'a> {
             is_absent: match &error {
                 // The tag of `NAME:TAG@ID` has moved to another image.
                 RuntimeError::Registry(RegistryError::Image(_)) => reference.contains('@'),
+                // This lookup is to tell a built image from an outdated pulled one, which an outage cannot.
+                RuntimeError::Registry(RegistryError::Unreachable { .. }) if reference != self.reference => {
+                    false
+                }
                 RuntimeError::Registry(error) => may_be_local(reference, error),
                 _ => false,
             },
