@@ -20,7 +20,7 @@ fn parse_id(id: &str) -> Result<Digest, ApiError> {
     id.parse().map_err(|_| ApiError::field("id", "expected sha256:DIGEST"))
 }
 
-/// Handles `GET /mesh/v1/images/{id}`.
+/// Handles `GET /mesh/v1/images/ID`.
 ///
 /// Works like Docker's `GET /images/NAME/json`, but finds an image by the digest of its configuration in every image
 /// store.
@@ -31,7 +31,7 @@ pub async fn inspect(
     Ok(JsonResponse(describe(api.backend.images().inspect(&parse_id(&id)?.to_string()).await?)))
 }
 
-/// Handles `PUT /mesh/v1/images/{id}`.
+/// Handles `PUT /mesh/v1/images/ID`.
 ///
 /// Stores one image on this node, without a tag. The body is an archive in the format of `docker save`. Fails unless the
 /// image's configuration has the digest in the path.
@@ -46,7 +46,7 @@ pub async fn receive(
     Ok(StatusCode::CREATED)
 }
 
-/// Handles `POST /mesh/v1/images/{id}/tag`.
+/// Handles `POST /mesh/v1/images/ID/tag`.
 ///
 /// Tags the image whose configuration has the digest in the path.
 ///
