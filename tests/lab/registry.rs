@@ -231,6 +231,8 @@ fn deployment_costs_no_pull_and_private_image_outlives_its_registry() {
     lab.client(|| registry.push_image("1", "old"));
     ctl(&format!("image pull {image}"));
     lab.client(|| registry.push_image("1", "new"));
+    // A service that has no digest yet must get one, or no later push would reach it.
+    ctl("stack deploy --detach --resolve-image never shop");
     ctl("stack deploy --with-registry-auth shop");
     let version = |task: &str| ctl(&format!("exec {task} whoami get http://127.0.0.1/"));
     assert!(version("shop_a.1").contains("version=new"));

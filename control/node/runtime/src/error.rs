@@ -267,7 +267,8 @@ impl RuntimeError {
 
 /// Describes a failed pull. Suggests loading the image only if the registry may never supply it.
 fn unavailable(image: &str, error: &RegistryError) -> String {
-    if matches!(error, RegistryError::Limited { .. } | RegistryError::Refused { .. }) {
+    let is_private = matches!(error, RegistryError::Denied { .. }) && !may_be_local(image, error);
+    if is_private || matches!(error, RegistryError::Limited { .. } | RegistryError::Refused { .. }) {
         return format!("cannot pull image {image}: {error}");
     }
     format!(

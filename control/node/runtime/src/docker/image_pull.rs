@@ -22,7 +22,7 @@ use crate::images::registries::{self, Login, PullStep, RegistryError, Steps};
 /// Maximum time between two progress messages of a pull.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Pulls `reference` with exactly this `login`. Reports progress to `steps`.
+/// Pulls `reference` with exactly this `login`. Reports progress to `steps`. Fails unless the engine then has the image.
 pub async fn pull(
     engine: &Engine,
     reference: &str,
@@ -35,8 +35,7 @@ pub async fn pull(
     if let Err(error) = request(engine, reference, login.clone(), steps).await {
         let error = explain(reference, error, registry.as_ref()).await;
         match (error, reference.split_once('@')) {
-            // The digest may be an image ID, which registries cannot look up. The caller verifies the image before
-            // running it.
+            // The digest may be an image ID, which registries cannot look up.
             (RuntimeError::Registry(RegistryError::Engine { .. }), Some((name, _))) => {
                 let pulled = request(engine, name, login.clone(), steps).await;
                 pulled.map_err(|error| into_registry_error(reference, error))?;
@@ -48,6 +47,11 @@ pub async fn pull(
         && let Err(error) = record_manifests(engine, reference, login).await
     {
         tracing::info!(image = reference, %error, "cannot record the manifests of a pulled image");
+    }
+    if engine.image(reference).await?.is_none() {
+        let reason =
+            format!("the registry no longer has {reference}, and its tag has moved to another image");
+        return Err(RegistryError::Engine { reason }.into());
     }
     Ok(())
 }

@@ -178,6 +178,12 @@ async fn copy_between_each_pair(stores: &[Store]) {
         from.images.pull(&image, Some(login.clone()), mpsc::unbounded_channel().0).await.expect(&pair);
         private.push((from, to, image));
     }
+    // The tag of a digest that the registry has deleted leads to another image, which must not count as a success.
+    let moved = registry.push(pusher, "moved:1").await;
+    let gone = format!("{}@sha256:{}", moved.split('@').next().expect("a name"), "1".repeat(64));
+    for store in stores {
+        store.images.pull(&gone, None, mpsc::unbounded_channel().0).await.expect_err(store.name);
+    }
     // A login expires, so the copy of a private image must not depend on the registry.
     drop(registry);
     for (from, to, image) in private {

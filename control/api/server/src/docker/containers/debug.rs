@@ -32,7 +32,7 @@ use super::{find_running, is_running};
 use crate::cluster::ClusterApi;
 use crate::cluster::nodes::expect_message;
 use crate::cluster::target::Target;
-use crate::docker::objects::image_pin::{self, Resolution};
+use crate::docker::objects::image_pin::{self, KnownDigests, Resolution};
 use crate::docker::{DockerApi, registries};
 use crate::error::{ApiError, conflict};
 use crate::http::extract::{Json, Params, Path};
@@ -90,8 +90,9 @@ pub async fn send_image(
     let task = store.find_container(&name).map_err(|error| ApiError::no_container(&name, error))?;
     let node = task.node.ok_or(ApiError::NoContainer { reference: name })?;
     let login = registries::login(&headers)?;
-    let resolution = image_pin::resolve(&api, Search::new(&reference, login.clone()), None).await;
-    let Resolution { found, on_managers } = resolution.ok_or(ApiError::NotManager)?;
+    let resolution =
+        image_pin::resolve(&api, Search::new(&reference, login.clone()), KnownDigests::default()).await;
+    let Resolution { found, on_managers, .. } = resolution.ok_or(ApiError::NotManager)?;
     let mut target = api.cluster.node_client(&store, node, IMAGE_TIMEOUT)?;
     let first = ObtainImageRequest { reference: reference.clone(), ..ObtainImageRequest::default() };
     let holder = if let Source::Local(copies) | Source::Fallback(copies) = &found.source {

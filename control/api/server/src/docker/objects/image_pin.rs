@@ -51,6 +51,25 @@ pub struct Pinned {
 pub struct Resolution {
     pub found: Found,
     pub on_managers: Vec<FoundImage>,
+    /// The creation time of the image that the service has so far, if it matters and a node has that image.
+    current_created: Option<String>,
+}
+
+impl Resolution {
+    /// Returns whether the managers' image with this ID is known to be newer than the service's.
+    fn is_upgrade(&self, id: &str) -> bool {
+        let Some(current) = &self.current_created else { return false };
+        self.on_managers.iter().any(|image| image.copy.id == id && image.copy.created > *current)
+    }
+}
+
+/// The digests that a client's request brings to a [`Resolution`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct KnownDigests {
+    /// The digest to which the service has pinned the tag so far.
+    current: Option<String>,
+    /// The digest from the deployment's plan, which stands in for the registry's response.
+    planned: Option<String>,
 }
 
 /// Everything on which a [`Resolution`] depends.
@@ -58,7 +77,7 @@ pub struct Resolution {
 struct Question {
     reference: String,
     prefer_registry: bool,
-    planned_digest: Option<String>,
+    known: KnownDigests,
     /// The login as JSON.
     login: Option<String>,
 }
@@ -74,24 +93,27 @@ impl Resolutions {
         reference: &str,
         lookup: &ImageLookup,
         login: Option<Login>,
+        current: Option<&str>,
     ) -> Option<Resolution> {
+        let known =
+            KnownDigests { current: current.map(str::to_owned), planned: lookup.planned_digest.clone() };
         let key = Question {
             reference: reference.to_owned(),
             prefer_registry: lookup.prefer_registry,
-            planned_digest: lookup.planned_digest.clone(),
+            known: known.clone(),
             login: login.as_ref().map(Login::to_json),
         };
         let cell = Arc::clone(self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(key).or_default());
         let precedence = if lookup.prefer_registry { Precedence::Registry } else { Precedence::LocalImage };
         let search = Search { precedence, ..Search::new(reference, login) };
-        cell.get_or_init(|| resolve(api, search, lookup.planned_digest.clone())).await.clone()
+        cell.get_or_init(|| Box::pin(resolve(api, search, known))).await.clone()
     }
 }
 
 /// Resolves the image of `wanted` to a digest. `login` holds the registry credentials.
 ///
 /// An update of the spec `current` keeps its digest, unless the image's name changes or `lookup` asks for a refresh. It
-/// also keeps the digest if the refresh fails. A service without a digest gets none, which would replace its tasks.
+/// also keeps the digest if the refresh fails.
 pub async fn pin(
     api: &ClusterApi,
     resolutions: &Resolutions,
@@ -113,41 +135,56 @@ pub async fn pin(
     if !refresh && current.is_some_and(|it| normalize(show_spec(it).image()).as_ref() == Ok(&reference)) {
         return Pinned { image: current_image.map(str::to_owned), ..Pinned::default() };
     }
-    let is_final = reference.contains('@') || current_image == Some(&reference) || is_built_in(&reference);
-    if !lookup.resolve || is_final {
+    if !lookup.resolve || reference.contains('@') || is_built_in(&reference) {
         return Pinned::default();
     }
-    let Some(resolution) = resolutions.get(api, &reference, lookup, login).await else {
+    let current_digest = current_image.and_then(|image| image.strip_prefix(&format!("{reference}@")));
+    let Some(resolution) = resolutions.get(api, &reference, lookup, login, current_digest).await else {
         return Pinned::default();
     };
     let Ok(manager) = api.cluster.manager() else { return Pinned::default() };
-    let current_digest = current_image.and_then(|image| image.strip_prefix(&format!("{reference}@")));
     choose_digest(&reference, &resolution, current_digest, &manager.store())
 }
 
-/// Finds the source of a tag. `planned_digest` stands in for the registry's response. Returns `None` if this node is
-/// not a manager.
-pub async fn resolve(
-    api: &ClusterApi,
-    search: Search<'_>,
-    planned_digest: Option<String>,
-) -> Option<Resolution> {
+/// Finds the source of a tag. Returns `None` if this node is not a manager.
+pub async fn resolve(api: &ClusterApi, search: Search<'_>, known: KnownDigests) -> Option<Resolution> {
     let clients = api.cluster.node_clients()?;
     let store = api.cluster.manager().ok()?.store();
     let reference = search.reference;
     let query = |role| image_finder::query_nodes(&clients, image_finder::nodes(&store, role), reference);
     let mut managers = query(Role::Manager).await;
-    if managers.found.is_empty() && managers.is_incomplete && planned_digest.is_none() {
+    if managers.found.is_empty() && managers.is_incomplete && known.planned.is_none() {
         sleep(RECONNECT_DELAY).await;
         managers = query(Role::Manager).await;
     }
-    let found = if let Some(digest) = planned_digest {
+    let mut current_created = None;
+    if let Some(digest) = known.current
+        && managers.found.iter().any(|image| image.copy.origin != Origin::Local)
+    {
+        let all =
+            [Role::Manager, Role::Worker].into_iter().flat_map(|role| image_finder::nodes(&store, role));
+        let current = image_finder::query_nodes(&clients, all, &format!("{reference}@{digest}")).await;
+        current_created = current.found.into_iter().map(|image| image.copy.created).max();
+    }
+    let found = if let Some(digest) = known.planned {
         Found { source: Source::Registry(digest), refusal: None }
     } else {
-        let facts = Facts { on_managers: managers.copies(), ..Facts::default() };
+        let on_managers = outdated_as_pulled(managers.copies(), current_created.as_deref());
+        let facts = Facts { on_managers, ..Facts::default() };
         search.run_with_workers(facts, async { query(Role::Worker).await.copies() }).await
     };
-    Some(Resolution { found, on_managers: managers.found })
+    Some(Resolution { found, on_managers: managers.found, current_created })
+}
+
+/// Counts a copy of unknown origin as pulled if it is older than the service's image. Registries delete old digests, so
+/// such a copy would otherwise pass as built, and would downgrade the service.
+fn outdated_as_pulled(mut copies: Vec<StoredCopy>, current_created: Option<&str>) -> Vec<StoredCopy> {
+    for copy in &mut copies {
+        if copy.origin == Origin::Unknown && current_created.is_some_and(|current| *copy.created < *current) {
+            copy.origin = Origin::Pulled;
+        }
+    }
+    copies
 }
 
 /// Returns whether a manager stores an image named `reference`. Returns `false` if this node is not a manager.
@@ -192,6 +229,12 @@ fn choose_digest(reference: &str, resolution: &Resolution, current: Option<&str>
             Pinned { registry_digest: Some(digest.clone()), ..pinned(kept.unwrap_or(digest), None) }
         }
         (Source::Worker(copy), _) if copy.origin != Origin::Pulled => from_worker(copy),
+        (Source::Fallback(Copies { id, nodes, .. }), _)
+            if let Some(node) = nodes.first()
+                && (current.is_none() || resolution.is_upgrade(id)) =>
+        {
+            from_node(id, *node, "the registry lookup failed")
+        }
         // An image that was pulled at some time may be older than the service's.
         (_, Some(digest)) => pinned(
             digest,
@@ -200,9 +243,6 @@ fn choose_digest(reference: &str, resolution: &Resolution, current: Option<&str>
             )),
         ),
         (Source::Worker(copy), None) => from_worker(copy),
-        (Source::Fallback(Copies { id, nodes, .. }), None) if let Some(node) = nodes.first() => {
-            from_node(id, *node, "the registry lookup failed")
-        }
         // The warning starts with the text that Docker prints when it cannot resolve an image to a digest.
         (_, None) => Pinned {
             warning: Some(format!(
@@ -265,10 +305,18 @@ mod tests {
 
     fn copy(origin: Origin) -> StoredCopy {
         let node = NodeId::from_bits(1);
-        StoredCopy { created: String::new(), id: digest("copy"), node, size: 0, origin, is_provable: true }
+        StoredCopy {
+            created: "2025".to_owned(),
+            id: digest("copy"),
+            node,
+            size: 0,
+            origin,
+            is_provable: true,
+        }
     }
 
-    /// Pins `app:1` while a manager has the image `copy`, which it has pulled under the digest `index`.
+    /// Pins `app:1` while a manager has the image `copy`, which it has pulled under the digest `index`. The image `older`
+    /// was created before that copy, and any other image after it.
     fn choose(source: Source, current: Option<&str>) -> Pinned {
         let pulled = FoundImage {
             copy: copy(Origin::Pulled),
@@ -276,7 +324,9 @@ mod tests {
             registry_digests: vec![digest("index")],
             collectable: false,
         };
-        let resolution = Resolution { found: Found { source, refusal: None }, on_managers: vec![pulled] };
+        let current_created = current.map(|name| if name == "older" { "2024" } else { "2026" }.to_owned());
+        let found = Found { source, refusal: None };
+        let resolution = Resolution { found, on_managers: vec![pulled], current_created };
         choose_digest("app:1", &resolution, current.map(digest).as_deref(), &Store::default())
     }
 
@@ -297,11 +347,22 @@ mod tests {
     fn registry_outage_does_not_revert_service_to_a_pulled_copy() {
         let fallback =
             Source::Fallback(Copies { id: digest("copy"), size: 0, nodes: vec![NodeId::from_bits(1)] });
+        assert_pinned(&choose(fallback.clone(), Some("older")), "copy", "using image app:1 from node");
         for source in [fallback, Source::Worker(copy(Origin::Pulled))] {
             assert_pinned(&choose(source.clone(), Some("newer")), "newer", "cannot resolve image app:1");
             assert_pinned(&choose(source, None), "copy", "using image app:1 from node");
         }
         assert_pinned(&choose(Source::Worker(copy(Origin::Local)), Some("older")), "copy", "using image");
+    }
+
+    #[test]
+    fn older_image_in_containerd_store_does_not_pass_as_built() {
+        let origin = |origin, current| outdated_as_pulled(vec![copy(origin)], current)[0].origin;
+        assert_eq!(origin(Origin::Unknown, Some("2026")), Origin::Pulled);
+        assert_eq!(origin(Origin::Local, Some("2026")), Origin::Local);
+        for current in [None, Some("2024"), Some("2025")] {
+            assert_eq!(origin(Origin::Unknown, current), Origin::Unknown);
+        }
     }
 
     #[test]
