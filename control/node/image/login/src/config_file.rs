@@ -75,7 +75,11 @@ impl ConfigFile {
         let mut config = self.read()?;
         let helper = helper_for(&config, &key).map(str::to_owned);
         // Docker prefers a helper to the file's own entries, and the library prefers the entries to `credsStore`.
-        config.remove(if helper.is_some() { "auths" } else { "credsStore" });
+        if helper.is_some() {
+            config.remove("auths");
+        } else if config.get("credsStore").is_some_and(Value::is_string) {
+            config.remove("credsStore");
+        }
         let text = Value::Object(config).to_string();
         let login = Login { registry: registry.to_owned(), ..Login::default() };
         match (get_credential_from_reader(text.as_bytes(), &key), helper) {
@@ -99,7 +103,7 @@ impl ConfigFile {
             }),
             (Err(_), None) => Err(ConfigFileError::Damaged {
                 path: self.0.clone(),
-                reason: format!("the entry for {registry} is invalid; log in again"),
+                reason: format!("the entry for {registry} or a credential helper's name is invalid"),
             }),
         }
     }
@@ -183,10 +187,14 @@ fn helper_for<'a>(config: &'a Map<String, Value>, key: &str) -> Option<&'a str> 
 fn helper_failure(error: &CredentialRetrievalError) -> String {
     match error {
         CredentialRetrievalError::HelperFailure { stdout, stderr, .. } => {
+            // A helper reports its errors on standard output, where it also prints the login.
+            let stdout = if stdout.contains("Secret") { "" } else { stdout };
             let message = stdout.lines().chain(stderr.lines()).find(|line| !line.trim().is_empty());
             format!("has failed: {:?}", message.unwrap_or_default().chars().take(200).collect::<String>())
         }
-        CredentialRetrievalError::HelperCommunicationError => "is not on PATH or cannot be run".to_owned(),
+        CredentialRetrievalError::HelperCommunicationError => {
+            "is not on PATH, or has ended without reading its input".to_owned()
+        }
         _ => "has printed an invalid response".to_owned(),
     }
 }
@@ -258,7 +266,8 @@ mod tests {
         let file = ConfigFile::at(dir.path().join("config.json"));
         for (text, expected) in [
             (r#"{"auths": {},}"#, "config.json: trailing comma at line 1"),
-            (r#"{"auths": {"reg.example": {"auth": "?"}}}"#, "the entry for reg.example is invalid"),
+            (r#"{"auths": {"reg.example": {"auth": "?"}}}"#, "the entry for reg.example or"),
+            (r#"{"credsStore": ["pass"]}"#, "a credential helper's name is invalid"),
             (r#"{"credsStore": "nosuch"}"#, "docker-credential-nosuch is not on PATH"),
             (r#"{"credHelpers": {"reg.example": "nosuch"}}"#, "docker-credential-nosuch is not on PATH"),
         ] {

@@ -220,7 +220,7 @@ impl Registry {
             match within(limit, &mirror.location.name, self.send(mirror, request)).await {
                 Ok(reply) => return Ok(reply),
                 Err(error) => {
-                    tracing::info!(mirror = mirror.location.name, %error, "a registry mirror has failed")
+                    tracing::info!(mirror = mirror.location.name, %error, "a registry mirror has failed");
                 }
             }
             self.failed_mirrors.fetch_max(index + 1, Ordering::Relaxed);

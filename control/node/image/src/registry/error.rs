@@ -16,7 +16,8 @@ pub enum RegistryError {
     },
     /// The registry denied access to the image.
     #[error(
-        "access to {image} denied: {reason}; check that the image exists, or run `meshctl login {registry}`"
+        "access to {image} denied: {reason}; check that the image exists, or run `meshctl login {registry}` and \
+         deploy with --with-registry-auth"
     )]
     Denied {
         image: String,

@@ -75,7 +75,7 @@ impl Settings {
         // dockerd accepts a byte order mark and an empty file.
         let file: File = match text.trim_start_matches('\u{feff}').trim_end() {
             "" => File::default(),
-            text => serde_json::from_str(text).map_err(|error| error.to_string())?,
+            text => serde_json::from_str(text).map_err(|error| describe(&error))?,
         };
         let mut settings = Self {
             dir: dir.to_owned(),
@@ -88,7 +88,8 @@ impl Settings {
             let entry = without_scheme(entry)?.trim_end_matches('/');
             match entry.parse() {
                 Ok(network) => settings.insecure_networks.push(network),
-                Err(_) => settings.insecure_hosts.push(entry.to_owned()),
+                Err(_) if is_host(entry) => settings.insecure_hosts.push(entry.to_owned()),
+                Err(_) => return Err(invalid_insecure_entry(entry)),
             }
         }
         Ok(settings)
@@ -114,15 +115,22 @@ impl Settings {
     pub fn proxies(&self, port: u16) -> Result<Vec<Proxy>, RegistryError> {
         let Proxies { http, https, exceptions } = &self.proxies;
         let exceptions = exceptions_for(port, &or_variable(exceptions, "NO_PROXY").unwrap_or_default());
-        let http = or_variable(http, "HTTP_PROXY").map(Proxy::http);
-        let https = or_variable(https, "HTTPS_PROXY").map(Proxy::https);
-        // The library's message could quote the proxy's password.
+        let http = or_variable(http, "HTTP_PROXY").map(|text| Proxy::http(proxy_url(&text)?).ok());
+        let https = or_variable(https, "HTTPS_PROXY").map(|text| Proxy::https(proxy_url(&text)?).ok());
         let reason =
             "invalid URL of a proxy in `proxies`, HTTP_PROXY or HTTPS_PROXY; expected http://HOST:PORT";
-        let invalid = |_| RegistryError::settings(&self.dir.join("daemon.json"), reason);
+        let invalid = || RegistryError::settings(&self.dir.join("daemon.json"), reason);
         let proxies = http.into_iter().chain(https);
-        proxies.map(|proxy| Ok(proxy.map_err(invalid)?.no_proxy(NoProxy::from_string(&exceptions)))).collect()
+        proxies
+            .map(|proxy| Ok(proxy.ok_or_else(invalid)?.no_proxy(NoProxy::from_string(&exceptions))))
+            .collect()
     }
+}
+
+/// Parses the address of a proxy. Returns `None` for an unknown scheme, with which reqwest would bypass the proxy.
+fn proxy_url(text: &str) -> Option<Url> {
+    let url = if text.contains("://") { Url::parse(text) } else { Url::parse(&format!("http://{text}")) };
+    url.ok().filter(|url| matches!(url.scheme(), "http" | "https"))
 }
 
 /// Returns the first value that is not empty among `setting` and the environment variable `name` in either case.
@@ -146,10 +154,25 @@ fn without_scheme(entry: &str) -> Result<&str, String> {
     match entry.split_once("://") {
         None => Ok(entry),
         Some((scheme, host)) if ["http", "https"].contains(&scheme.to_lowercase().as_str()) => Ok(host),
-        Some(_) => {
-            Err(format!("invalid entry {entry:?} in insecure-registries; expected HOST:PORT or a network"))
-        }
+        Some(_) => Err(invalid_insecure_entry(entry)),
     }
+}
+
+fn is_host(entry: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte);
+    !entry.is_empty() && entry.bytes().all(is_plain)
+}
+
+fn invalid_insecure_entry(entry: &str) -> String {
+    format!("invalid entry {entry:?} in insecure-registries; expected HOST:PORT or a network")
+}
+
+/// Describes an error in the file without quoting a value, which could be the URL of a proxy with its password.
+fn describe(error: &serde_json::Error) -> String {
+    if !error.is_data() {
+        return error.to_string();
+    }
+    format!("a value has the wrong type at line {} column {}", error.line(), error.column())
 }
 
 fn mirror(text: &str) -> Result<Url, String> {
@@ -200,11 +223,20 @@ mod tests {
             ),
             (r#"{"registry-mirrors": ["https://ann:secret@m.example"]}"#, "contains a login"),
             (r#"{"insecure-registries": ["ftp://a"]}"#, "\"ftp://a\" in insecure-registries"),
+            (r#"{"insecure-registries": ["10.0.0.0/33"]}"#, "\"10.0.0.0/33\" in insecure-registries"),
+            (r#"{"proxies": "http://ann:secret@proxy.example"}"#, "wrong type at line 1"),
             ("\n{,}", "line 2"),
         ] {
             let error = parse(text).unwrap_err();
             assert!(error.contains(expected) && !error.contains("secret"), "{error}");
         }
+    }
+
+    #[test]
+    fn mistyped_proxy_is_not_bypassed() {
+        let settings = parse(r#"{"proxies": {"https-proxy": "htp://ann:secret@proxy.example"}}"#).unwrap();
+        let error = settings.proxies(443).unwrap_err().to_string();
+        assert!(error.contains("invalid URL of a proxy") && !error.contains("secret"), "{error}");
     }
 
     #[test]

@@ -14,7 +14,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, InconsistentKeys, RootCertStore, SignatureScheme};
 
 use super::error::RegistryError;
 
@@ -55,9 +55,19 @@ fn has_extension(path: &Path, extension: &str) -> bool {
     path.extension().is_some_and(|it| it == extension)
 }
 
+/// Reads a PEM file without the byte order mark, which would hide its first section.
+fn read_pem(path: &Path) -> Result<Vec<u8>, RegistryError> {
+    let bytes = fs::read(path).map_err(|error| RegistryError::settings(path, error))?;
+    Ok(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).to_vec())
+}
+
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, RegistryError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
-    found.map_err(|error| RegistryError::settings(path, error))
+    let found: Vec<_> =
+        CertificateDer::pem_slice_iter(&read_pem(path)?).collect::<Result<_, _>>().unwrap_or_default();
+    if found.is_empty() {
+        return Err(RegistryError::settings(path, "expected complete certificates in PEM format"));
+    }
+    Ok(found)
 }
 
 /// Returns the first client certificate among `files`. Fails if a certificate lacks its key, or a key its certificate.
@@ -78,12 +88,18 @@ fn client_identity(files: &[PathBuf]) -> Result<Option<CertifiedKey>, RegistryEr
     }
     let Some(path) = files.iter().find(|path| has_extension(path, "cert")) else { return Ok(None) };
     let key_path = path.with_extension("key");
-    let key =
-        PrivateKeyDer::from_pem_file(&key_path).ok().and_then(|key| sign::any_supported_type(&key).ok());
+    let key = PrivateKeyDer::from_pem_slice(&read_pem(&key_path)?)
+        .ok()
+        .and_then(|key| sign::any_supported_type(&key).ok());
     let key = key.ok_or_else(|| {
         RegistryError::settings(&key_path, "expected an unencrypted private key in PEM format")
     })?;
-    Ok(Some(CertifiedKey::new(certificates(path)?, key)))
+    let identity = CertifiedKey::new(certificates(path)?, key);
+    // Other errors mean only that rustls cannot compare the two, as with an X.509 version 1 certificate.
+    if identity.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
+        return Err(RegistryError::settings(&key_path, "this key does not belong to the client certificate"));
+    }
+    Ok(Some(identity))
 }
 
 /// A verifier that also accepts a server certificate that is itself trusted, as Go does. `openssl req -x509` marks a

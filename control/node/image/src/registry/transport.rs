@@ -136,8 +136,14 @@ impl Transport {
         let registry = self.name.clone();
         let dir = format!("{DOCKER_DIR}/certs.d/{registry}");
         let reason = match cause(error) {
+            reason if reason.contains("not valid for") => {
+                format!("{reason} (the certificate needs the registry's host as a subject alternative name)")
+            }
             reason if reason.starts_with("invalid peer certificate") => {
-                format!("{reason} (to trust the registry, save its CA certificate as {dir}/ca.crt)")
+                let reason = reason.replace("Other(OtherError(CaUsedAsEndEntity))", "it is self-signed");
+                format!(
+                    "{reason} (to trust the registry, save its CA certificate as {dir}/ca.crt on every node)"
+                )
             }
             reason if reason.contains("CertificateRequired") => {
                 format!("it requires a client certificate (save one as {dir}/client.cert, with client.key)")

@@ -115,8 +115,14 @@ async fn client_certificate_is_presented() {
     server.add_certificate_file("client.cert", &client.certificate.pem());
     let incomplete = server.refusal("app:1", None).await.to_string();
     assert!(incomplete.contains("client.cert: this client certificate has no .key file"), "{incomplete}");
-    server.add_certificate_file("client.key", &client.key.serialize_pem());
+    server.add_certificate_file("client.key", &own.key.serialize_pem());
+    assert!(server.refusal("app:1", None).await.to_string().contains("client.key: this key does not belong"));
+    server.add_certificate_file("client.key", &format!("\u{feff}{}", client.key.serialize_pem()));
     server.open("app:1", None).resolve().await.unwrap();
+    server.add_certificate_file("ca.crt", "not PEM");
+    assert!(
+        server.refusal("app:1", None).await.to_string().contains("ca.crt: expected complete certificates")
+    );
 }
 
 #[tokio::test]
