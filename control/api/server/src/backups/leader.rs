@@ -236,7 +236,8 @@ impl Runner<'_> {
             let store = self.api.store().await?;
             let is_new = |it: &Capture| it.items.iter().any(|item| !attempted.contains(item));
             let Some(capture) = captures(&store).into_iter().find(is_new) else { return Ok(true) };
-            is_writable = self.save(&capture.items, false, self.write_volumes(&store, &capture)).await?;
+            is_writable =
+                self.save(&capture.items, false, Box::pin(self.write_volumes(&store, &capture))).await?;
             attempted.extend(capture.items);
         }
     }

@@ -139,6 +139,12 @@ async fn open(restic: &Restic, store: &Store) -> Result<Option<bool>, ApiError> 
                 "a new repository needs a password of at least {PASSWORD_MIN} bytes ({error})"
             )));
         }
+        // restic drops the mark when it reads a password file, so that file would not open the repository.
+        Err(ResticError::Unopened(_)) if password.expose().starts_with('\u{feff}') => {
+            let reason =
+                "the password of a new repository starts with a byte order mark; save its file without one";
+            return Err(conflict(reason.to_owned()));
+        }
         Err(ResticError::Unopened(_)) => restic.init().and_then(|()| restic.test()).await,
         result => result,
     };
