@@ -132,7 +132,7 @@ pub fn run(config: &Config) -> Result<(), StartError> {
 /// Starts the high-priority Tokio runtimes, runs [`serve`], and then shuts those runtimes down.
 async fn serve_with_priorities(config: Config) -> Result<Stop, StartError> {
     let runtimes = priority::start(Handle::current())?;
-    let served = serve(config).await;
+    let served = Box::pin(serve(config)).await;
     essential::enforce(false);
     runtimes.into_iter().for_each(Runtime::shutdown_background);
     served

@@ -70,7 +70,7 @@ pub async fn run(args: &AddArgs, client: &Client, output: &mut Output) -> Result
         package::Package::open(path)?;
     }
     if args.init {
-        args.cluster.settings.check()?;
+        args.cluster.check()?;
         return create(args, &target, output).await;
     }
     if args.cluster.is_set() {

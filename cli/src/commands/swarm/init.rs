@@ -55,6 +55,22 @@ pub struct ClusterFlags {
 }
 
 impl ClusterFlags {
+    /// Fails on a malformed flag. `node add` must find it before a daemon exists that could.
+    pub fn check(&self) -> Result<(), CliError> {
+        self.settings.check()?;
+        if self.data_path_port != 0 && !(1024..=49151).contains(&self.data_path_port) {
+            let port = self.data_path_port;
+            return Err(CliError::Usage(format!("invalid --data-path-port {port}: expected 1024 to 49151")));
+        }
+        let Some(pool) = self.default_addr_pool.iter().find(|pool| pool.parse::<ipnet::Ipv4Net>().is_err())
+        else {
+            return Ok(());
+        };
+        Err(CliError::Usage(format!(
+            "invalid --default-addr-pool {pool:?}: expected a network such as 10.64.0.0/12"
+        )))
+    }
+
     /// Returns whether any flag differs from its default.
     pub fn is_set(&self) -> bool {
         self.data_path_port != 0

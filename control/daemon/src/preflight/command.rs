@@ -73,7 +73,7 @@ async fn examine(config: &Config, args: &PreflightArgs) -> Result<PreflightRepor
         match select_addresses(config, &remotes, &machine).await {
             Ok(selected) => addresses = Some(selected),
             Err(error) => {
-                found.push(Finding { problem: Problem::Address(error.to_string()), is_failure: true })
+                found.push(Finding { problem: Problem::Address(error.to_string()), is_failure: true });
             }
         }
     }

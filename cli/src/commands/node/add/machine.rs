@@ -13,6 +13,11 @@ use crate::error::CliError;
 use crate::output::Output;
 use crate::output::text::human_size;
 
+/// Shell code that exports the settings in the `EnvironmentFile` of meshd's unit, which can name another data directory.
+const READ_DEFAULTS: &str = r#"[ ! -r /etc/default/meshd ] || while IFS='=' read -r name value || [ -n "$name" ]; do
+    case $name in MESHD_*) value=${value#[\"\']}; export "$name=${value%[\"\']}" ;; esac
+done </etc/default/meshd"#;
+
 /// A machine on which the preflight has run.
 pub struct Machine {
     pub session: Session,
@@ -58,7 +63,7 @@ impl Machine {
         let unpacked = format!("{}/meshd", self.session.fact("dir"));
         let program = if self.package.is_some() { &unpacked } else { self.session.fact("meshd") };
         let arguments: Vec<_> = arguments.iter().map(|argument| quote(argument)).collect();
-        format!("exec {} {}", quote(program), arguments.join(" "))
+        format!("{READ_DEFAULTS}\nexec {} {}", quote(program), arguments.join(" "))
     }
 
     /// Decodes the JSON in the last line that meshd has printed.
