@@ -46,6 +46,16 @@ pub trait Images: Send + Sync + 'static {
     /// `wanted` has the form `NAME@ID` and the image has another ID.
     async fn receive(&self, archive: Receiver, wanted: &str) -> Result<Loaded, RuntimeError>;
 
+    /// Loads an image as [`Images::receive`] does. The archive may omit the layers of the stored image `_base`.
+    async fn receive_onto(
+        &self,
+        _base: &str,
+        archive: Receiver,
+        wanted: &str,
+    ) -> Result<Loaded, RuntimeError> {
+        self.receive(archive, wanted).await
+    }
+
     /// Creates an image from a tar archive of a root file system.
     async fn import(&self, root: Receiver, import: Import) -> Result<Loaded, RuntimeError>;
 

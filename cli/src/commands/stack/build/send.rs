@@ -33,13 +33,13 @@ pub async fn send_images(
         return Ok(());
     }
     let info = client.info().await?;
-    if info.driver_status.iter().flatten().any(|value| value == CONTAINERD_STORE) {
-        return send_to_containerd_store(images, client, output).await;
-    }
     let is_native = info.default_runtime == "native";
     let mut stored = Vec::new();
     for image in client.images(&Filters::default()).await? {
         stored.extend(inspect(&image.id, client).await?);
+    }
+    if info.driver_status.iter().flatten().any(|value| value == CONTAINERD_STORE) {
+        return send_to_containerd_store(images, stored, client, output).await;
     }
     for image in images {
         let (archive, name) = (&image.archive, image.names.join(", "));
@@ -69,10 +69,11 @@ pub async fn send_images(
     Ok(())
 }
 
-/// Sends `images` to a node whose Docker Engine uses the containerd image store. That store needs every layer, and
+/// Sends `images` to a node whose Docker Engine uses the containerd image store, and that has the `stored` images.
 /// Docker's endpoints do not find an image there by the ID that the services use.
 async fn send_to_containerd_store(
     images: &[BuiltImage],
+    mut stored: Vec<ImageInspect>,
     client: &Client,
     output: &mut Output,
 ) -> Result<(), CliError> {
@@ -82,9 +83,9 @@ async fn send_to_containerd_store(
         match http.get::<IgnoredAny>(&path(image)).await {
             Ok(_) => output.line(&format!("Image {} is up to date", image.names.join(", ")))?,
             Err(error) if error.is_not_found() => {
-                let archive = source(image, &image.archive.layers.iter().cloned().collect(), output)?;
-                let sent = http.upload::<IgnoredAny>(Method::PUT, &path(image), archive).await;
+                let sent = send_onto_base(image, &path(image), &stored, client, output).await;
                 sent.map_err(|error| not_sent(image, error))?;
+                stored.push(http.get(&path(image)).await?);
             }
             Err(error) => return Err(not_sent(image, error)),
         }
@@ -96,6 +97,36 @@ async fn send_to_containerd_store(
         }
     }
     Ok(())
+}
+
+/// Uploads `image` to `path`. The containerd image store needs every layer, so the node takes those that are omitted from
+/// the one `stored` image that has the most of them.
+async fn send_onto_base(
+    image: &BuiltImage,
+    path: &str,
+    stored: &[ImageInspect],
+    client: &Client,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    let layers = &image.archive.layers;
+    let all: BTreeSet<_> = layers.iter().cloned().collect();
+    let bases = stored.iter().map(|base| (base, missing_layers(layers, std::slice::from_ref(base), true)));
+    let best =
+        bases.filter(|(_, missing)| *missing != all).min_by_key(|(_, missing)| image.archive.size(missing));
+    if let Some((base, missing)) = best {
+        let onto_base = format!("{path}?base={}", base.id);
+        match client
+            .http()
+            .upload::<IgnoredAny>(Method::PUT, &onto_base, source(image, &missing, output)?)
+            .await
+        {
+            Err(error @ CliError::Daemon { .. }) => {
+                output.note(&format!("warning: {error}; trying again with all layers"));
+            }
+            sent => return sent.map(drop),
+        }
+    }
+    client.http().upload::<IgnoredAny>(Method::PUT, path, source(image, &all, output)?).await.map(drop)
 }
 
 fn not_sent(image: &BuiltImage, reason: impl Display) -> CliError {

@@ -35,14 +35,21 @@ pub async fn inspect(
 ///
 /// Stores one image on this node, without a tag. The body is an archive in the format of `docker save`. Fails unless the
 /// image's configuration has the digest in the path.
+///
+/// - `base`: the ID of an image on this node. The archive may omit its layers.
 pub async fn receive(
     State(api): State<DockerApi>,
     Path(id): Path,
+    params: Params,
     body: Body,
 ) -> Result<StatusCode, ApiError> {
     let reference = format!("{REPOSITORY}@{}", parse_id(&id)?);
     let images = api.backend.images();
-    api.image_uploads.stream_to(body, |archive| images.receive(archive, &reference)).await?;
+    let store = |archive| match params.text("base") {
+        "" => images.receive(archive, &reference),
+        base => images.receive_onto(base, archive, &reference),
+    };
+    api.image_uploads.stream_to(body, store).await?;
     Ok(StatusCode::CREATED)
 }
 

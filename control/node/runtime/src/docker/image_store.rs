@@ -225,6 +225,17 @@ impl Images for DockerImages {
         self.stage_and_load(move |store| store.receive(archive, &wanted)).await
     }
 
+    async fn receive_onto(
+        &self,
+        base: &str,
+        archive: Receiver,
+        wanted: &str,
+    ) -> Result<Loaded, RuntimeError> {
+        let base = self.save(vec![base.to_owned()]).await?;
+        let wanted = wanted.to_owned();
+        self.stage_and_load(move |store| store.load(base).and_then(|_| store.receive(archive, &wanted))).await
+    }
+
     async fn import(&self, root: Receiver, import: Import) -> Result<Loaded, RuntimeError> {
         let Import { reference, changes, message } = import;
         self.stage_and_load(move |store| store.import(root, reference.as_deref(), &changes, &message)).await

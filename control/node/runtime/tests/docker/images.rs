@@ -121,10 +121,10 @@ async fn archive_of_image_with_repeated_layer_can_be_loaded() {
     assert_eq!(layers[0], layers[2]);
     let archive = collect_archive(images.save(vec!["repeated:1".to_owned()]).await.expect("save")).await;
     images.remove("repeated:1", false).await.expect("remove");
-    assert_eq!(
-        images.receive(stream_archive(archive), "repeated:1").await.expect("receive").id,
-        built.summary.id
-    );
+    // The containerd image store gives a built image the ID of its manifest, which a receiver verifies instead.
+    let pinned = format!("repeated:1@{}", built.summary.id);
+    images.receive(stream_archive(archive), &pinned).await.expect("receive");
+    assert_eq!(images.inspect(&pinned).await.expect("inspect").document["rootfs"], built.document["rootfs"]);
     images.remove(&built.summary.id.to_string(), false).await.expect("remove by ID");
 }
 
