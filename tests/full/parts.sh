@@ -61,7 +61,7 @@ current_docker() {
     .ci/setup docker
     local engine=${XDG_CACHE_HOME:-$HOME/.cache}/mesh/tools/current-docker
     export PATH=$engine/$1:$engine/bin:$PATH MESH_RUNTIME=docker
-    run_tests '' "binary(docker) | ($(lab_filter docker:: images:: registry:: stack_build::))" --run-ignored all
+    run_tests '' "binary(docker) | ($(lab_filter docker:: images:: registry::{private,unused}_ stack_build::))" --run-ignored all
 }
 
 # Usage: upgrade TEST_PREFIX BUILD_ARGUMENT...

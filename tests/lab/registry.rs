@@ -204,7 +204,12 @@ fn private_image_is_pulled_with_user_credentials() {
     let status = if is_in_docker() { "Downloaded newer image" } else { "Image is up to date" };
     assert!(pulled.contains(&format!("Status: {status} for {image}")), "{pulled}");
     let missing = ctl(&["pull", &format!("{}/app:2", registry.address)]);
-    assert!(missing.stderr.contains("app:2 not found: manifest unknown"), "{missing:?}");
+    // Docker's containerd image store has a message of its own.
+    let is_from_containerd = is_in_docker() && missing.stderr.ends_with("/app:2: not found\n");
+    assert!(
+        is_from_containerd || missing.stderr.contains("app:2 not found: manifest unknown"),
+        "{missing:?}"
+    );
     assert!(ctl(&["logout", &registry.address]).ok().starts_with("Removing login credentials"));
     ctl(&["service", "rm", "web"]).ok();
 }
