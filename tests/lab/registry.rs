@@ -251,10 +251,11 @@ fn deployment_costs_no_pull_and_private_image_outlives_its_registry() {
     wait_for_log(&lab, 1, "stored a spare copy", &image);
     drop(registry);
     lab.fault(&["crash", "n2"]);
-    lab.ctl(&["service", "update", "--constraint-rm", "node.hostname==n2", "shop_a"]).ok();
-    assert!(
-        lab.ctl(&["exec", "shop_a.1", "whoami", "get", "http://127.0.0.1/"]).ok().contains("version=new")
-    );
+    lab.must("service update --detach --constraint-rm node.hostname==n2 shop_a");
+    lab.wait("the replacement on n1 to serve", || {
+        let page = lab.ctl(&["exec", "shop_a.1", "whoami", "get", "http://127.0.0.1/"]).stdout;
+        page.contains("version=new").then_some(())
+    });
 }
 
 #[test]
