@@ -214,12 +214,3 @@ async fn error_for_missing_volume_says_which_node_has_it() {
     let unknown = format!("{}[]\n", error.replace("data", "nope"));
     assert_eq!(daemon.meshctl(&["volume", "inspect", "nope"]).await, unknown);
 }
-
-#[tokio::test]
-async fn add_command_refuses_malformed_settings_before_it_connects() {
-    let daemon = FakeDaemon::new(&[]);
-    for (flag, value) in [("--default-addr-pool", "junk"), ("--data-path-port", "22")] {
-        let shown = daemon.meshctl(&["node", "add", "--init", flag, value, "ssh://127.0.0.1:1"]).await;
-        assert!(shown.contains(&format!("invalid {flag}")) && !shown.contains("Connecting"), "{shown}");
-    }
-}

@@ -218,4 +218,20 @@ mod tests {
         let single = describe_preview(&NewCluster { index: 5, nodes: 1, ..NewCluster::default() });
         assert!(single.contains(" Dropped managers: none\n"), "{single}");
     }
+
+    #[test]
+    fn malformed_cluster_flags_are_found_without_a_daemon() {
+        #[derive(clap::Parser)]
+        struct Line {
+            #[command(flatten)]
+            flags: ClusterFlags,
+        }
+        let check = |flag, value| <Line as clap::Parser>::parse_from(["init", flag, value]).flags.check();
+        for (flag, good, bad) in
+            [("--default-addr-pool", "10.64.0.0/12", "junk"), ("--data-path-port", "4790", "22")]
+        {
+            check(flag, good).unwrap();
+            assert!(check(flag, bad).unwrap_err().to_string().contains(&format!("invalid {flag}")));
+        }
+    }
 }
